@@ -9,7 +9,7 @@ from urllib.parse import urlsplit
 
 import click
 
-from meshctl.errors import CommandError
+from meshctl.errors import CommandError, WrongUsage
 from meshctl.report import TYPOGRAPHIC
 
 IFNAME_BYTES = 15  # IFNAMSIZ - 1
@@ -76,6 +76,20 @@ class Folder(click.Path):
         if value == "":
             self.fail("must not be empty", param, ctx)
         return super().convert(value, param, ctx)
+
+
+def once(hint: str) -> Callable[[click.Context, click.Parameter, tuple[str, ...]], str | None]:
+    """Return a callback that refuses repeats of a ``multiple`` option, and passes on its only value.
+
+    With an ordinary option, click would silently keep the last value.
+    """
+
+    def only_value(_ctx: click.Context, option: click.Parameter, values: tuple[str, ...]) -> str | None:
+        if len(values) > 1:
+            raise WrongUsage(f"{option.opts[-1]}: given {len(values)} times", hint)
+        return values[0] if values else None
+
+    return only_value
 
 
 def _utf8(value: str) -> str:

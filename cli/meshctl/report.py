@@ -63,6 +63,14 @@ def note(what: str) -> None:
     _write("note", what)
 
 
+def created(response: tuple[int, Any], existed: str) -> Any:
+    """Return the document of a POST. Print the note ``existed`` if it created nothing (status 200)."""
+    status, document = response
+    if status == 200:
+        note(existed)
+    return document
+
+
 def removed(delete: Callable[[], Any]) -> Any:
     """Call ``delete`` and return the daemon's response. If the object does not exist, only print a note."""
     try:

@@ -9,8 +9,9 @@ from typing import Any
 import click
 
 from meshctl.client import Client
-from meshctl.errors import Failed, WrongUsage, reason
+from meshctl.errors import Failed, reason
 from meshctl.output import Invocation, write
+from meshctl.params import once
 from meshctl.report import warn
 from meshctl.table import escaped
 
@@ -23,10 +24,10 @@ MARKS = {"add": "+", "change": "~", "remove": "-"}
 @click.option(
     "-f",
     "--file",
-    "files",
     type=click.Path(readable=False, allow_dash=True),
     required=True,
     multiple=True,
+    callback=once("concatenate the files: cat a.toml b.toml | meshctl apply -f -"),
     help="The TOML file, or - for standard input.",
 )
 @click.option(
@@ -34,19 +35,14 @@ MARKS = {"add": "+", "change": "~", "remove": "-"}
 )
 @click.option("--prune", is_flag=True, help="Also remove everything that the file does not mention.")
 @click.pass_obj
-def apply(invocation: Invocation, files: tuple[str, ...], dry_run: bool, prune: bool) -> None:
+def apply(invocation: Invocation, file: str, dry_run: bool, prune: bool) -> None:
     """Make the cluster's networks, services, DNS records and policy match a file.
 
     The command prints the differences. If the file has an error or one of its tests fails, nothing is
     changed. docs/apply.md describes the format, and `meshctl export` writes it.
     """
-    if files[1:]:
-        raise WrongUsage(
-            f"--file: given {len(files)} times",
-            "concatenate the files: cat a.toml b.toml | meshctl apply -f -",
-        )
-    name = "standard input" if files[0] == "-" else escaped(files[0].encode(errors="replace").decode())
-    content = base64.b64encode(_read(files[0], name)).decode()
+    name = "standard input" if file == "-" else escaped(file.encode(errors="replace").decode())
+    content = base64.b64encode(_read(file, name)).decode()
     body = {"name": name[-255:], "content": content, "dry_run": dry_run, "prune": prune}
     result = Client(invocation.socket, timeout_s=APPLY_S).post("apply", body=body)[1]
     warn(*result["warnings"])

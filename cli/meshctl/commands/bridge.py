@@ -9,7 +9,7 @@ from meshctl.group import Group
 from meshctl.listing import Column, Listing, Record
 from meshctl.output import Invocation
 from meshctl.params import DURATION, IFNAME, WORD
-from meshctl.report import note, removed, warn
+from meshctl.report import created, note, removed, warn
 
 
 def _port(port: Record) -> str:
@@ -39,10 +39,8 @@ def bridge() -> None:
 @click.pass_obj
 def create(invocation: Invocation, name: str) -> None:
     """Create the bridge NAME on this host, without ports."""
-    status, made = invocation.client.post("bridges", body={"name": name})
-    if status == HTTPStatus.OK:
-        note(f"bridge {name} already exists")
-    BRIDGES.show(invocation, made)
+    response = invocation.client.post("bridges", body={"name": name})
+    BRIDGES.show(invocation, created(response, f"bridge {name} already exists"))
 
 
 @bridge.command("ls")

@@ -4,7 +4,6 @@ Containers resolve each other's names without these commands.
 """
 
 from contextlib import suppress
-from http import HTTPStatus
 from pathlib import Path
 
 import click
@@ -14,7 +13,7 @@ from meshctl.group import Group
 from meshctl.listing import Column, Listing, Record
 from meshctl.output import Invocation
 from meshctl.params import WORD
-from meshctl.report import note, removed
+from meshctl.report import created, note, removed
 from meshctl.setup import systemd
 
 NAMES = Listing(Column("NAME", "name", cut=True), Column("ADDRESSES", "addresses"))
@@ -54,10 +53,8 @@ def add(invocation: Invocation, name: str, address: str) -> None:
 
     To give NAME several addresses, run the command once for each.
     """
-    status, made = invocation.client.post("dns", body={"name": name, "address": address})
-    if status == HTTPStatus.OK:
-        note(f"{name} already resolves to {address}")
-    NAMES.show(invocation, made)
+    response = invocation.client.post("dns", body={"name": name, "address": address})
+    NAMES.show(invocation, created(response, f"{name} already resolves to {address}"))
 
 
 @dns.command()
@@ -77,8 +74,7 @@ def host(invocation: Invocation) -> None:
     This configures systemd-resolved, and changes nothing if systemd-resolved is not running. meshd's systemd
     unit runs this command at every start.
     """
-    runs = systemd.is_active(RESOLVED)
-    if runs:
+    if runs := systemd.is_active(RESOLVED):
         _make_device()
         _notify_resolved()
     else:

@@ -1,6 +1,5 @@
 """``meshctl network``: sends requests to the daemon, which validates them."""
 
-from http import HTTPStatus
 from typing import Any
 
 import click
@@ -10,7 +9,7 @@ from meshctl.group import Group
 from meshctl.listing import LABELS, Column, Listing, Record
 from meshctl.output import Invocation
 from meshctl.params import CIDR, DRIVERS, IP, KEY_VALUE, NETWORK, ON_THE_LAN, WORD
-from meshctl.report import note, warn
+from meshctl.report import created, warn
 from meshctl.table import moment, pairs, table
 
 NETWORKS = Listing(
@@ -114,9 +113,8 @@ def create(invocation: Invocation, /, **wanted: Any) -> None:
     for flag in ("parent", "mode"):
         if wanted[flag] is None:
             del wanted[flag]
-    status, made = invocation.client.post("networks", body=wanted)
-    if status == HTTPStatus.OK:
-        note(f"network {wanted['name']} already exists with these settings")
+    response = invocation.client.post("networks", body=wanted)
+    made = created(response, f"network {wanted['name']} already exists with these settings")
     if wanted["driver"] in ON_THE_LAN and not wanted["host_access"]:
         what = f"a host and its own endpoints on {wanted['name']} cannot reach each other"
         remedy = "; --host-access gives each host its own interface on the network"

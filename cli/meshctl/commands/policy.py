@@ -1,7 +1,7 @@
 """``meshctl policy``: isolate endpoints, allow traffic between them, and see what was denied."""
 
 from collections.abc import Iterator
-from http import HTTPStatus
+from functools import partial
 from typing import Any
 
 import click
@@ -11,8 +11,8 @@ from meshctl.errors import EXIT_FAILED, WrongUsage
 from meshctl.group import Group
 from meshctl.listing import Choice, Column, Listing, Record
 from meshctl.output import Invocation
-from meshctl.params import NETWORK, WORD, Name
-from meshctl.report import note, removed, warn
+from meshctl.params import NETWORK, WORD, Name, once
+from meshctl.report import created, note, removed, warn
 
 SHORT_ID = 8
 END = Name("endpoints", "services")
@@ -52,6 +52,12 @@ DENIED = Listing(
 )
 
 on_network = click.option("--network", type=NETWORK, help="Show only this network.")
+selector_option = partial(
+    click.option,
+    metavar="SELECTOR",
+    multiple=True,
+    callback=once("run the command once for each selector; join labels that must all match with commas"),
+)
 
 
 @click.group(cls=Group)
@@ -68,11 +74,9 @@ def policy() -> None:
 
 @policy.command()
 @click.argument("network", type=NETWORK)
-@click.option(
+@selector_option(
     "--select",
     type=WORD,
-    metavar="SELECTOR",
-    multiple=True,
     help="Isolate only the endpoints with this name, service or labels.  [default: all]",
 )
 @click.option(
@@ -81,21 +85,18 @@ def policy() -> None:
 @click.option("--egress", is_flag=True, help="Restrict the connections that they open.")
 @click.option("--audit", is_flag=True, help="Count what would be dropped, but drop nothing.")
 @click.pass_obj
-def isolate(invocation: Invocation, /, select: tuple[str, ...], **wanted: Any) -> None:
+def isolate(invocation: Invocation, /, select: str | None, **wanted: Any) -> None:
     """Drop the traffic of endpoints on NETWORK unless a rule allows it.
 
     This also applies to endpoints that start later. To end audit mode, repeat the command without --audit.
     """
-    body = {**wanted, "select": _once("--select", select or ("*",))}
-    _changed(invocation, *invocation.client.post("policy", "isolations", body=body))
+    _add(invocation, "isolations", {**wanted, "select": select or "*"})
 
 
 @policy.command()
 @click.argument("network", type=NETWORK)
-@click.option(
-    "--from", "source", type=END, metavar="SELECTOR", required=True, multiple=True, help="Who may connect."
-)
-@click.option("--to", type=END, metavar="SELECTOR", required=True, multiple=True, help="To whom.")
+@selector_option("--from", type=END, required=True, help="Who may connect.")
+@selector_option("--to", type=END, required=True, help="To whom.")
 @click.option(
     "--port",
     "ports",
@@ -105,28 +106,16 @@ def isolate(invocation: Invocation, /, select: tuple[str, ...], **wanted: Any) -
     help="Allow only this port: 5432, 53/udp, 8000-8100, or icmp for ping. Repeatable.  [default: all]",
 )
 @click.pass_obj
-def allow(
-    invocation: Invocation, network: str, source: tuple[str, ...], to: tuple[str, ...], ports: tuple[str, ...]
-) -> None:
+def allow(invocation: Invocation, /, **rule: Any) -> None:
     """Allow connections from one selector to another on NETWORK.
 
     One rule serves both ends: the caller's egress isolation and the callee's ingress isolation.
     """
-    body = {"network": network, "from": _once("--from", source), "to": _once("--to", to), "ports": ports}
-    _changed(invocation, *invocation.client.post("policy", "rules", body=body))
+    _add(invocation, "rules", rule)
 
 
-def _once(option: str, values: tuple[str, ...]) -> str:
-    """Return an option's only value. Refuse repeats, where click would silently keep the last value."""
-    if values[1:]:
-        hint = "run the command once for each selector; join labels that must all match with commas"
-        raise WrongUsage(f"{option}: given {len(values)} times", hint)
-    return values[0]
-
-
-def _changed(invocation: Invocation, status: int, change: Record) -> None:
-    if status == HTTPStatus.OK:
-        note("the policy already has this entry")
+def _add(invocation: Invocation, kind: str, entry: Record) -> None:
+    change = created(invocation.client.post("policy", kind, body=entry), "the policy already has this entry")
     for text in change.get("notes", ()):
         note(text)
     _warn(change)
@@ -168,21 +157,18 @@ def rm(ctx: click.Context, ids: tuple[str, ...]) -> None:
     type=WORD,
     metavar="PORT",
     multiple=True,
+    callback=once("run the command once for each port"),
     help="The port: 5432, 53/udp, 8000-8100, or icmp for ping.  [default: all]",
 )
 @click.option("--network", type=NETWORK, help="The network, if FROM and TO share several.")
 @click.pass_context
-def test(
-    ctx: click.Context, source: str, destination: str, port: tuple[str, ...], network: str | None
-) -> None:
+def test(ctx: click.Context, source: str, destination: str, port: str | None, network: str | None) -> None:
     """Tell whether the policy lets FROM connect to TO, without sending a packet.
 
     FROM and TO are selectors or addresses. The exit status is 0 if every such connection is allowed, and 1
     if any is denied.
     """
-    if port[1:]:
-        raise WrongUsage(f"--port: given {len(port)} times", "run the command once for each port")
-    query = {"from": source, "to": destination, "port": port[0] if port else None, "network": network}
+    query = {"from": source, "to": destination, "port": port, "network": network}
     found = ctx.obj.client.get("policy", "test", **query)
     ctx.obj.emit(found, lambda: _verdict_lines(found))
     ctx.exit(0 if found["allowed"] else EXIT_FAILED)

@@ -120,14 +120,14 @@ class Demo:
         self.story.saw(f"meshctl diff on {names}: nothing missing, nothing stale")
 
     def members(self) -> None:
-        """Show the cluster as a host sees it."""
+        """Every host knows the other members."""
         found = self.meshctl(self.first, "members")
         for member in found:
             self.story.saw(f"{member['name']}  {member['address']}:{member['port']}  {member['state']}")
         expect([m["state"] for m in found] == ["alive"] * 3, "three hosts alive")
 
     def overlay(self) -> None:
-        """Create an overlay network with an endpoint on each of the three hosts."""
+        """Create a dual-stack overlay network with an endpoint on each host."""
         self.meshctl(self.first, "network", "create", "blue", "--ipv6")
         for host in self.lab.hosts:
             host.wait_network("blue")
@@ -139,12 +139,12 @@ class Demo:
         self.story.saw(f"every host's kernel has the FDB entries of all endpoints after {_ms_since(began)}")
 
     def reach(self) -> None:
-        """Ping over the overlay."""
+        """The endpoints reach each other as if they shared a switch, without losing the first packet."""
         self.ping_all("web", "db", "cache")
         self.expect_in_sync(*self.lab.hosts)
 
     def run_command(self) -> None:
-        """Run ordinary processes on the network, which reach the containers by name."""
+        """A process joins the network while it runs, and finds the other endpoints by name."""
         for name in self.containers:
             command = ("meshctl", "run", "blue", "--", "ping", "-c", "1", name)
             self.story.typed(shlex.join(command), self.third.name)
@@ -158,7 +158,7 @@ class Demo:
         )
 
     def service(self) -> None:
-        """Balance connections over two backends, and show that a drained or failing one gets none."""
+        """A service balances connections over its healthy backends, and publishes a port on every host."""
         lan, outsider = wires.lan_namespace(self.lab.id), wires.address(wires.GATEWAY_NUMBER)
         with contextlib.ExitStack() as stack:
             servers = {}
@@ -204,7 +204,7 @@ class Demo:
         self.story.saw(f"{caller} calls {target} {CALLS} times: answered {shares}; source address {source}")
 
     def policy(self) -> None:
-        """Isolate the database, and show that only web reaches it and that the drops are visible."""
+        """The database is isolated: web reaches it, and cache does not."""
         address = self.addresses["db"][0]
         with tcp.Server(self.containers["db"], "db", 5432):
             rule = ("--from", "web", "--to", "db", "--port", "5432")
@@ -222,7 +222,7 @@ class Demo:
         self.meshctl(self.first, "policy", "rm", *(entry["id"][:8] for entry in reversed(entries)))
 
     def bridge(self) -> None:
-        """Create a bridge network on one host, and reach the outside through its gateway."""
+        """A bridge network on host1, with access to the outside."""
         self.meshctl(self.first, "network", "create", "local", "-d", "bridge")
         gateway = self.first.json("network", "inspect", "local")["gateways"][0]
         for name in ("left", "right"):
@@ -234,7 +234,7 @@ class Demo:
             self.story.saw(f"left to {what} {ip}: {result.sent} sent, 0 lost")
 
     def repair(self) -> None:
-        """Delete kernel objects by hand, and show that the daemon recreates them."""
+        """meshd restores kernel objects that are deleted by hand."""
         vxlan = f"mv{self.first.json('network', 'inspect', 'blue')['id'][:8]}"
         mac = str(self.endpoints["db"]["mac"])
 
@@ -266,7 +266,7 @@ class Demo:
         self.story.saw(f"{what} was restored after {took}, with a kernel-repaired event")
 
     def crash(self) -> None:
-        """Kill a daemon and restart it, and show that containers lose no packets meanwhile."""
+        """host2's daemon is killed, detected as failed and restarted; traffic is not interrupted."""
         pings = [
             Ping(self.containers[name], ip, every_ms=PING_EVERY_MS)
             for name in ("web", "cache")
@@ -309,7 +309,7 @@ class Demo:
         self.expect_in_sync(*self.lab.hosts)
 
     def expel(self) -> None:
-        """Expel a host, and show that the others drop it and switch to a new key."""
+        """host3 was stolen: it is expelled, and the other hosts switch to a new key."""
         before = self.first.status()["keys"]["primary"]
         self.meshctl(self.first, "expel", self.third.name)
         mac = str(self.endpoints["cache"]["mac"])
@@ -329,7 +329,7 @@ class Demo:
         self.expect_in_sync(self.first, self.second)
 
     def down(self) -> None:
-        """Take the lab down, and check that nothing is left."""
+        """The lab is removed."""
         self.story.typed("meshctl lab down")
         namespaces = len(self.lab.hosts) + len(self.containers) + 1  # the extra one is the LAN's namespace
         self.lab.down()
@@ -341,25 +341,11 @@ class Demo:
         )
 
 
-STEPS: tuple[tuple[str, Callable[[Demo], None]], ...] = (
-    ("every host knows the other members", Demo.members),
-    ("create a dual-stack overlay network with an endpoint on each host", Demo.overlay),
-    (
-        "the endpoints reach each other as if they shared a switch, without losing the first packet",
-        Demo.reach,
-    ),
-    ("a process joins the network while it runs, and finds the other endpoints by name", Demo.run_command),
-    (
-        "a service balances connections over its healthy backends, and publishes a port on every host",
-        Demo.service,
-    ),
-    ("the database is isolated: web reaches it, and cache does not", Demo.policy),
-    ("a bridge network on host1, with access to the outside", Demo.bridge),
-    ("meshd restores kernel objects that are deleted by hand", Demo.repair),
-    ("host2's daemon is killed, detected as failed and restarted; traffic is not interrupted", Demo.crash),
-    ("host3 was stolen: it is expelled, and the other hosts switch to a new key", Demo.expel),
-    ("the lab is removed", Demo.down),
-)
+# Each step's docstring is printed as its title.
+STEPS = (
+    Demo.members, Demo.overlay, Demo.reach, Demo.run_command, Demo.service, Demo.policy, Demo.bridge,
+    Demo.repair, Demo.crash, Demo.expel, Demo.down,
+)  # fmt: skip
 
 
 def tell(story: Narrator) -> None:
@@ -371,8 +357,9 @@ def tell(story: Narrator) -> None:
             cleanup.callback(lab.down)
             story.saw(f"network namespaces {', '.join(host.ns for host in lab.hosts)}")
         demo = Demo(story, lab)
-        for title, act in STEPS:
-            with story.step(title):
+        for act in STEPS:
+            title = (act.__doc__ or act.__name__).removesuffix(".")
+            with story.step(title[0].lower() + title[1:]):
                 act(demo)
 
 

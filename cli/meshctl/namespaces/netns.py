@@ -4,7 +4,7 @@ The daemon never enters a container's namespace. It identifies a namespace by it
 until the next boot.
 
 setns(2) affects only the calling thread, so a short-lived thread enters the namespace while the rest of the
-process stays outside. setns and fstatfs are called through ctypes, because os.setns needs Python 3.12.
+process stays outside. setns is called through ctypes, because os.setns needs Python 3.12.
 """
 
 import contextlib
@@ -24,10 +24,9 @@ T = TypeVar("T")
 
 NAMED = "/run/netns"  # where ip-netns(8) keeps its names
 CLONE_NEWNET = 0x40000000
-NSFS_MAGIC = 0x6E736673  # linux/magic.h
+OWN = "/proc/self/ns/net"
 NS_GET_NSTYPE = 0xB703  # linux/nsfs.h: ioctl that returns the kind of a namespace
 SO_NETNS_COOKIE = 71  # asm-generic/socket.h, Linux 5.14
-STATFS_BYTES = 256  # larger than struct statfs on any platform; f_type is its first field
 
 libc = ctypes.CDLL(None, use_errno=True)
 
@@ -70,7 +69,7 @@ def opened(path: str) -> Iterator[Namespace]:
     """
     fd = _open(path)
     try:
-        if os.path.samestat(os.fstat(fd), os.stat("/proc/self/ns/net")):
+        if os.path.samestat(os.fstat(fd), os.stat(OWN)):
             what = f"{path} is this host's own namespace; nothing was changed"
             raise Failed(what, "specify a container's namespace")
         yield Namespace(fd, path, inside(fd, path, _cookie))
@@ -125,7 +124,7 @@ def _open(path: str) -> int:
     except OSError as error:
         raise refused(f"{path} cannot be opened", error) from None
     try:
-        if _filesystem(looked) != NSFS_MAGIC:
+        if os.fstat(looked).st_dev != os.stat(OWN).st_dev:  # all namespaces are on one file system, nsfs
             raise Failed(
                 f"{path} is not a network namespace", f"see {NAMED}, or specify a process with --pid"
             )
@@ -142,13 +141,6 @@ def _missing(path: str) -> NotFound:
     if path.startswith("/proc/") and path.endswith("/ns/net"):
         return NotFound(f"no process has the id {path.split('/')[2]}")
     return NotFound(f"no such network namespace: {path}", "ip netns lists the named namespaces")
-
-
-def _filesystem(fd: int) -> int:
-    """Return f_type of statfs(2)."""
-    buffer = ctypes.create_string_buffer(STATFS_BYTES)
-    check(libc.fstatfs(fd, buffer))
-    return ctypes.c_long.from_buffer(buffer).value
 
 
 def _cookie() -> int:

@@ -37,7 +37,13 @@ def test_the_other_shells_get_theirs(meshctl, shell: str, sign: str) -> None:
 
 @pytest.mark.parametrize(
     ("words", "offered"),
-    [("", "members"), ("network", "create"), ("nosuch", "members"), ("completion", "fish"), ("run blue -", "--name")],
+    [
+        ("", "members"),
+        ("network", "create"),
+        ("nosuch", "members"),
+        ("completion", "fish"),
+        ("run blue -", "--name"),
+    ],
 )
 def test_an_unfinished_line_is_completed_without_help_or_error(meshctl, words, offered):
     at = len(words.removesuffix("-").split()) + 1

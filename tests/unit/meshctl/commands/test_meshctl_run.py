@@ -93,7 +93,9 @@ def test_the_command_has_the_endpoint_and_nothing_else(runner):
         ("-- echo -n --name x -- y", "bridge", None),
     ],
 )
-def test_a_command_begins_after_the_network_and_has_its_own_options(meshctl, monkeypatch, words, network, name):
+def test_a_command_begins_after_the_network_and_has_its_own_options(
+    meshctl, monkeypatch, words, network, name
+):
     def execute(_client, on, wanted, argv):
         print(on, wanted["name"], *argv)
         return 0
