@@ -81,10 +81,13 @@ class ContainerNames:
         async with contextlib.aclosing(source):
             async for endpoints in source:
                 self._cluster.alarms.clear(ALARM)
-                await self.describer.apply(endpoints)
-                if endpoints and endpoints[0].docker:
-                    self.dns_warning.docker_is(endpoints[0].docker)
-                    self.dns_warning.review()
+                await self._describe(endpoints)
+
+    async def _describe(self, container: list[ContainerFacts]) -> None:
+        await self.describer.apply(container)
+        if container and container[0].docker:
+            self.dns_warning.docker_is(container[0].docker)
+            self.dns_warning.review()
 
 
 async def _heard(path: Path) -> AsyncGenerator[list[ContainerFacts], None]:
