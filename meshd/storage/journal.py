@@ -48,7 +48,7 @@ class Journal:
         self._reserve = state_dir / "reserve"
         self._fd = -1
         self.size = 0
-        self.cut_short = 0
+        self._renamed = False  # a new journal is in use, but its directory entry is not durable yet
         self.notes: list[str] = []
         self.found = False
         """Whether ``load`` found a journal or a snapshot, even an empty one."""
@@ -127,7 +127,6 @@ class Journal:
         except ValueError as error:
             raise _refused(path, error) from None
         if found.cut:
-            self.cut_short = found.cut
             self.notes.append(
                 f"{path}: the last {found.cut} bytes were cut short by a crash and have been dropped"
             )
@@ -153,8 +152,8 @@ class Journal:
         Raises OSError. The partial record is then truncated, either at once or before the next write, because
         a full disk may refuse the truncation too.
         """
-        body = pack_entries(entries)
-        record = pack_record(body)
+        record = pack_record(pack_entries(entries))
+        self._sync_rename()
         self._cut_off()
         try:
             written = 0
@@ -194,10 +193,17 @@ class Journal:
             os.close(fd)
             raise
         os.close(self._fd)
-        self._fd, self.size = fd, len(JOURNAL_MAGIC)
-        sync_dir(self.directory)
+        self._fd, self.size, self._renamed = fd, len(JOURNAL_MAGIC), True
+        with contextlib.suppress(OSError):  # the compaction is done; ``append`` retries and reports this sync
+            self._sync_rename()
         if self._copy is not None:
             self._copy.compacted(self.directory)
+
+    def _sync_rename(self) -> None:
+        """Make a new journal's name durable, or a crash would bring back the old one. Raises OSError."""
+        if self._renamed:
+            sync_dir(self.directory)
+            self._renamed = False
 
     def keep_reserve(self) -> None:
         """Reserve RESERVE_BYTES for recording releases. Raises OSError if the disk is full or unwritable."""

@@ -152,6 +152,26 @@ def test_a_compaction_that_is_refused_leaves_no_more_files_open(tmp_path, disk, 
         assert open_in(tmp_path) == ["journal"] * (1 if refused == "shutil.copyfile" else 2)
 
 
+def test_after_a_failed_last_sync_a_compaction_stands_and_no_record_is_acknowledged_without_that_sync(
+    tmp_path, disk, monkeypatch
+):
+    copy = BootCopy(tmp_path, bytes(16))
+    with contextlib.closing(Journal(disk, copy)) as journal:
+        journal.load()
+        with monkeypatch.context() as patched:
+            patched.setattr(
+                "meshd.storage.journal.sync_dir", lambda _: (disk / "journal.prev").exists() and full()
+            )
+            journal.compact([])
+            with pytest.raises(OSError, match="No space"):
+                journal.append([ENTRY] * 2)
+        journal.append([ENTRY])
+    assert copy.entries() == [ENTRY]
+    assert (copy.folder / "snapshot").read_bytes() == (disk / "snapshot").read_bytes()
+    with contextlib.closing(Journal(disk)) as journal:
+        assert journal.load() == [ENTRY]
+
+
 def test_a_lock_that_is_refused_is_closed(disk):
     with os.fdopen(identity.lock(disk)):
         with pytest.raises(StateError):

@@ -155,7 +155,7 @@ def test_a_tail_of_zeros_is_a_write_that_a_crash_cut_short(tmp_path):
         file.write(bytes(100))
     entries, journal = loaded(tmp_path)
     assert entries == [item(1)]
-    assert journal.cut_short == 100
+    assert "the last 100 bytes were cut short" in journal.notes[0]
 
 
 def test_a_snapshot_takes_the_journals_place(tmp_path):
