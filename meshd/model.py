@@ -98,7 +98,7 @@ class Address(NamedTuple):
 
 
 class Kind(enum.IntEnum):
-    """The type of a record. The numbers are on the wire and on disk, so never reuse one.
+    """The type of a record, described in KINDS. The numbers are on the wire and on disk, so never reuse one.
 
     Kinds from LOCAL_NETWORK up are host-local: they are journalled, but not gossiped or included in the
     digest. An unknown kind comes from a newer host. Such records are merged by version, stored and forwarded
@@ -138,21 +138,6 @@ class Kind(enum.IntEnum):
 
 
 FIRST_LOCAL_KIND = Kind.LOCAL_NETWORK
-
-POLICY_KINDS = (Kind.RULE, Kind.ISOLATION)
-
-SIGNED = (
-    *POLICY_KINDS,
-    Kind.ADMISSION,
-    Kind.FORGOTTEN,
-    Kind.RING_KEY,
-    Kind.NETWORK,
-    Kind.RECORD,
-    Kind.SERVICE,
-)
-"""The record kinds that must be signed. Their bodies have a ``proof`` field, from which node/authority.py
-decides whether a record is valid.
-"""
 
 
 class Key(NamedTuple):
@@ -591,79 +576,58 @@ class DockerNetwork(Extensible, frozen=True, array_like=True, gc=False):
     aux_ips: Annotated[tuple[PackedIp, ...], msgspec.Meta(max_length=256)] = ()
 
 
-Body = (
-    MemberFacts
-    | HostFacts
-    | Network
-    | Endpoint
-    | Released
-    | Removed
-    | Grant
-    | Attachment
-    | Bridge
-    | Confirmed
-    | Forgotten
-    | DnsRecord
-    | Service
-    | Rule
-    | Isolation
-    | RingKeyFacts
-    | Roll
-    | Admission
-    | Invitation
-    | Takeover
-    | Noticed
-    | Unchecked
-    | Opaque
-    | DockerNetwork
-    | None
-)
+Body = Extensible | Opaque | None
 
-LIVE_BODY: dict[int, type] = {
-    Kind.MEMBER: MemberFacts,
-    Kind.HOST: HostFacts,
-    Kind.NETWORK: Network,
-    Kind.ENDPOINT: Endpoint,
-    Kind.GRANT: Grant,
-    Kind.FORGOTTEN: Forgotten,
-    Kind.RECORD: DnsRecord,
-    Kind.RING_KEY: RingKeyFacts,
-    Kind.ROLL: Roll,
-    Kind.ADMISSION: Admission,
-    Kind.LOCAL_NETWORK: Network,
-    Kind.LOCAL_ENDPOINT: Endpoint,
-    Kind.ATTACHMENT: Attachment,
-    Kind.LOCAL_BRIDGE: Bridge,
-    Kind.DOCKER_NETWORK: DockerNetwork,
-    Kind.CONFIRMED: Confirmed,
-    Kind.INVITATION: Invitation,
-    Kind.TAKEOVER: Takeover,
-    Kind.NOTICED: Noticed,
-    Kind.SERVICE: Service,
-    Kind.LOCAL_SERVICE: Service,
-    Kind.UNCHECKED: Unchecked,
-    Kind.RULE: Rule,
-    Kind.ISOLATION: Isolation,
-    Kind.LOCAL_RULE: Rule,
-    Kind.LOCAL_ISOLATION: Isolation,
-}
-"""Body type of a live item, by kind."""
 
-DEAD_BODY: dict[int, type] = {
-    Kind.NETWORK: Removed,
-    Kind.ENDPOINT: Released,
-    Kind.RECORD: DnsRecord,
-    Kind.LOCAL_NETWORK: Removed,
-    Kind.LOCAL_ENDPOINT: Released,
-    Kind.SERVICE: Service,
-    Kind.RULE: Rule,
-    Kind.ISOLATION: Isolation,
-    Kind.LOCAL_RULE: Rule,
-    Kind.LOCAL_ISOLATION: Isolation,
+class KindSpec(NamedTuple):
+    """How the records of one kind are decoded, signed and treated at an expulsion (docs/keys.md)."""
+
+    body: type[Extensible]
+    tombstone: type[Extensible] | None = None  # the body of a deleted record; None if there is no such body
+    # The records are signed, and withdrawn if an expelled host wrote them. The bodies need a ``proof`` field.
+    signed: bool = False
+    # Earlier versions wrote these records unsigned, so such a record is accepted and signed on receipt.
+    once_unsigned: bool = False
+    restorable: bool = True  # withdrawing a signed record restores the version that it replaced
+    # Losing a tombstone would be a security risk, so a roll that is short of space omits these last.
+    vital_tombstones: bool = False
+
+
+KINDS: dict[int, KindSpec] = {
+    Kind.MEMBER: KindSpec(MemberFacts),
+    Kind.HOST: KindSpec(HostFacts),
+    Kind.ENDPOINT: KindSpec(Endpoint, Released),
+    Kind.GRANT: KindSpec(Grant),  # signed only if it adds a subnet (``carries_authority``)
+    Kind.ROLL: KindSpec(Roll),  # signed by the operator, not by a host
+    Kind.RULE: KindSpec(Rule, Rule, signed=True, vital_tombstones=True),
+    Kind.ISOLATION: KindSpec(Isolation, Isolation, signed=True, vital_tombstones=True),
+    Kind.ADMISSION: KindSpec(Admission, signed=True, restorable=False),
+    Kind.FORGOTTEN: KindSpec(Forgotten, signed=True, once_unsigned=True),
+    Kind.RING_KEY: KindSpec(RingKeyFacts, signed=True, once_unsigned=True, restorable=False),
+    Kind.NETWORK: KindSpec(Network, Removed, signed=True, once_unsigned=True),
+    Kind.RECORD: KindSpec(DnsRecord, DnsRecord, signed=True, once_unsigned=True),
+    Kind.SERVICE: KindSpec(Service, Service, signed=True, once_unsigned=True),
+    Kind.LOCAL_NETWORK: KindSpec(Network, Removed),
+    Kind.LOCAL_ENDPOINT: KindSpec(Endpoint, Released),
+    Kind.ATTACHMENT: KindSpec(Attachment),  # has tombstones without a body
+    Kind.LOCAL_BRIDGE: KindSpec(Bridge),
+    Kind.DOCKER_NETWORK: KindSpec(DockerNetwork),
+    Kind.CONFIRMED: KindSpec(Confirmed),
+    Kind.INVITATION: KindSpec(Invitation),
+    Kind.TAKEOVER: KindSpec(Takeover),
+    Kind.NOTICED: KindSpec(Noticed),
+    Kind.UNCHECKED: KindSpec(Unchecked),
+    Kind.LOCAL_SERVICE: KindSpec(Service),
+    Kind.LOCAL_RULE: KindSpec(Rule, Rule),
+    Kind.LOCAL_ISOLATION: KindSpec(Isolation, Isolation),
 }
-"""Body type of a tombstone, by kind. ATTACHMENT tombstones have no body. Other kinds have no tombstones; a
-LOCAL_BRIDGE record is simply deleted.
-"""
+"""Every known kind. The codec, the store, the warden and the rolls use the tables derived from it below."""
+
+LIVE_BODY = {kind: spec.body for kind, spec in KINDS.items()}
+DEAD_BODY = {kind: spec.tombstone for kind, spec in KINDS.items() if spec.tombstone}
+SIGNED = tuple(kind for kind, spec in KINDS.items() if spec.signed)
+ALWAYS_SIGNED = frozenset(kind for kind in SIGNED if not KINDS[kind].once_unsigned)
+RESTORABLE = frozenset(kind for kind in SIGNED if KINDS[kind].restorable)
 
 
 class Item(msgspec.Struct, frozen=True, gc=False):

@@ -88,6 +88,10 @@ class Authority:
         text = expulsion(self._trust.cluster, item.id, body.number)
         return item.version.incarnation > 0 or self._trust.signed(body.signature, text)
 
+    def is_notice(self, body: Forgotten) -> bool:
+        """Return whether a record tells this host of its own expulsion, with the signature of the roll."""
+        return self._trust.signed(body.signature, rolls.text(self._trust.cluster, self._me, body.roll))
+
     @property
     def complete(self) -> bool:
         """Whether this host has the roll of every known expulsion, and the expulsion of every known roll."""

@@ -188,17 +188,6 @@ class Node:
         self._syncing: dict[HostId, float] = {}
         self._fetching: dict[Key, tuple[Version, float]] = {}  # requested version, and when
         self._relearning = False
-        self.ring = RingKeys(me, trust, keyring, entropy, now)
-        self.authority = Authority(me, trust, store)
-        self.gate = Gate(me, store, self.ring, self.authority)
-        self._warden = Warden(self, trust)
-        self.dismissal = Dismissal(self, rng)
-        self.ring_talk = KeyExchange(
-            self.ring, self.gate, self.authority, facts.key, rng, self._send, lambda: self.swim.addresses,
-            self._warden.brief, self.dismissal.confirms,
-        )  # fmt: skip
-        self.survey = Survey(lambda member, now: self._want_sync(member.id, member.address, now))
-        self.freshness = Freshness(self)
         self._wall_offset_s = wall_offset_s
         self.heard_at = -math.inf
         """When a datagram from another host was last read."""
@@ -210,6 +199,17 @@ class Node:
         )  # fmt: skip
         known = self._known_incarnation
         self.sealer = Sealer(me, facts.session, keyring, entropy, lambda: self.swim.incarnation, known)
+        self.ring = RingKeys(me, trust, keyring, entropy, now)
+        self.authority = authority = Authority(me, trust, store)
+        self.gate = gate = Gate(me, store, self.ring, authority)
+        self.survey = Survey(lambda member, now: self._want_sync(member.id, member.address, now))
+        self.freshness = Freshness(me, store, self.survey, self.others, self.merge)
+        self.dismissal = Dismissal(self.swim, store, authority, self.survey, rng, self.emit, self._dismissed)
+        self.ring_talk = KeyExchange(
+            self.ring, gate, authority, facts.key, rng, self._send, lambda: self.swim.addresses,
+            self._brief, self.dismissal.confirms,
+        )  # fmt: skip
+        self._warden = Warden(self, store, authority, gate, self.ring, self.swim, self.sealer, self.dismissal)
         self._load(now)
 
     def _load(self, now: float) -> None:
@@ -285,7 +285,8 @@ class Node:
             self._path_mtu.tick(now)
         self.greetings.tick(self.swim.members, now)
         self.ring_talk.tick(self.swim.alive_ids(), now)
-        self.dismissal.tick(now)
+        for member in self.dismissal.tick(self.heard_at, now):
+            self.ring_talk.ask(member.id, now, member.address)
         self._settle(now)
 
     def put(self, items: Iterable[Item], now: float) -> None:
@@ -560,16 +561,22 @@ class Node:
             self._hello(source, now)
         else:
             self._events.append(Refused())
-            self.dismissal.refused(reply.answer, reply.host, now)
+            self.dismissal.refused(reply.answer, reply.host, now, self.wall_ms(now))
 
-    # --- for Warden and Dismissal, as are ``merge`` and ``place`` -------------------------------------------
+    def _brief(self, host: HostId, had: Version) -> None:
+        for item in self.gate.briefing(had):
+            self._news([host], item, own=False)
+
+    def _dismissed(self, record: Item, now: float) -> None:
+        """Store the confirmed record that says that this host was forgotten."""
+        if record.version == FOUNDING:  # this host was refused the ring key, so it can never sync
+            self.set_in_sync(True, now)
+        self.merge(record, None, now, flood=False)
+
+    # --- for Warden, as are ``merge`` and ``place`` ---------------------------------------------------------
     def emit(self, *events: NodeEvent) -> None:
         """Report events to the driver."""
         self._events += events
-
-    def tell(self, host: HostId, item: Item) -> None:
-        """Queue one item for one host."""
-        self._news([host], item, own=False)
 
     def send_at_once(self, host: HostId, item: Item, now: float) -> None:
         """Send one record to a host immediately, before its session is dropped, if it has one."""
@@ -720,7 +727,9 @@ class Node:
             self._fresh[item.key] = item, {source} if source is not None else set()
         self._note_underlay(item, now)
         if self._warden.watches(item):
-            self._warden.follow(item, source, now)
+            self._warden.follow(item, now)
+        if item.kind == Kind.RING_KEY:
+            self.ring_talk.told(item, source, now)
         if item.kind == Kind.MEMBER:
             item = self._warden.seen(item)
             self.place(item, now)

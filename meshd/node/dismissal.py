@@ -8,17 +8,18 @@ confirmed, the forgotten host only stops giving out addresses.
 """
 
 import math
-from typing import TYPE_CHECKING
+from collections.abc import Callable
 
-from meshd.alarms import AlarmKind
+from meshd.alarms import Alarm, AlarmKind
 from meshd.config import PEERS_NAMED_MAX
 from meshd.model import Forgotten, HostId, Item, Kind, Rng, text_first
+from meshd.node.authority import Authority
 from meshd.node.ringkeys import FOUNDING
+from meshd.node.survey import Survey
+from meshd.state.store import Store
+from meshd.swim.core import Swim
 from meshd.swim.members import Member, State
 from meshd.wire.key_exchange import Answer
-
-if TYPE_CHECKING:
-    from meshd.node.core import Node
 
 FORGOTTEN = AlarmKind("forgotten", check="identity", fatal=True, stops_allocation=True, doubts_state=True)
 REINSTATED = AlarmKind("reinstated", ends=FORGOTTEN)
@@ -29,11 +30,23 @@ STALE_S = 15.0  # a `forget` that no live member repeats for this long is consid
 
 
 class Dismissal:
-    """Holds a record that says this host was forgotten, outside the store, until the members confirm it."""
+    """Holds a record that says this host was forgotten, outside the store, until the members confirm it.
 
-    def __init__(self, node: "Node", rng: Rng) -> None:
-        self._node = node
-        self._rng = rng
+    ``report`` raises an alarm. ``accept`` is called with the record once it is confirmed.
+    """
+
+    def __init__(
+        self,
+        swim: Swim,
+        store: Store,
+        authority: Authority,
+        survey: Survey,
+        rng: Rng,
+        report: Callable[[Alarm], None],
+        accept: Callable[[Item, float], None],
+    ) -> None:
+        self._swim, self._store, self._authority, self._survey = swim, store, authority, survey
+        self._rng, self._report, self._accept = rng, report, accept
         self.record: Item | None = None
         self.deadline = math.inf
         self._heard_at = -math.inf
@@ -49,18 +62,16 @@ class Dismissal:
         if self.record is None or record.version > self.record.version:
             self.record = record
 
-    def refused(self, answer: Answer | None, by: HostId, now: float) -> None:
+    def refused(self, answer: Answer | None, by: HostId, now: float, wall_ms: int) -> None:
         """Process a member's refusal of the ring key.
 
         After a key rotation, a refusal is the only message that a forgotten host can read.
         """
-        members = self._node.swim.members
+        me, members = self._swim.me, self._swim.members
         forgotten = answer in (Answer.FORGOTTEN, Answer.FORGOTTEN_UNCONFIRMED)
         if forgotten and by in members:
-            told = Forgotten(
-                members[self._node.me].facts.name, members[by].facts.name, self._node.wall_ms(now)
-            )
-            self.hear(Item(Kind.FORGOTTEN, self._node.me, FOUNDING, told), now)
+            told = Forgotten(members[me].facts.name, members[by].facts.name, wall_ms)
+            self.hear(Item(Kind.FORGOTTEN, me, FOUNDING, told), now)
         if (forgotten or answer == Answer.EXPELLED) and self.record is not None:
             self._answers[by] = answer != Answer.FORGOTTEN_UNCONFIRMED
             self._heard_at = now
@@ -73,45 +84,42 @@ class Dismissal:
 
         The forgotten host cannot ask hosts that joined while it was off, so this host answers for them.
         """
-        return not self._node.survey.ask((member for member in self._witnesses() if member.id != host), now)
+        return not self._survey.ask((member for member in self._witnesses() if member.id != host), now)
 
     def cancel(self) -> None:
         """Discard the unconfirmed `forget`. If it is still valid, peers will send it again."""
         if self.record is not None:
             self._clear()
-            self._node.emit(REINSTATED("the report that this host was forgotten is not confirmed"))
+            self._report(REINSTATED("the report that this host was forgotten is not confirmed"))
 
-    def tick(self, now: float) -> None:
-        """Ask the members that have not confirmed, and accept the record once all have.
+    def tick(self, heard_at: float, now: float) -> list[Member]:
+        """Return the members to ask for the ring key now, and accept the record once all have confirmed it.
 
-        The first round is never enough, so that this host has time to learn of members that joined while it
-        was off.
+        ``heard_at`` is when this host last read a datagram. The first round is never enough, so that this
+        host has time to learn of members that joined while it was off.
         """
-        node, record = self._node, self.record
+        record = self.record
         if record is None or not isinstance(record.body, Forgotten) or now < self.deadline:
-            return
-        if node.heard_at - self._heard_at > STALE_S:
+            return []
+        if heard_at - self._heard_at > STALE_S:
             self.cancel()
-            return
+            return []
         witnesses = self._witnesses()
         missing = [member for member in witnesses if not self._answers.get(member.id)]
-        if (self._asked and not missing) or node.store.lookup(record.key) is not None:
+        if (self._asked and not missing) or self._store.lookup(record.key) is not None:
             self._clear()
-            if record.version == FOUNDING:  # this host was refused the ring key, so it can never sync
-                node.set_in_sync(True, now)
-            node.merge(record, None, now, flood=False)
-            return
+            self._accept(record, now)
+            return []
         self._asked, self.deadline = True, now + ASK_EVERY_S
         again = self._some(witnesses, 2)  # also ask any two members, so the `forget` does not go stale
-        for member in dict.fromkeys([*self._some(missing, ASKED_AT_ONCE), *again]):
-            node.ring_talk.ask(member.id, now, member.address)
         silent = [member for member in missing if member.id not in self._answers]
         names = text_first(sorted(member.facts.name for member in silent or missing), PEERS_NAMED_MAX)
         text = (
             f"{record.body.by} says that this host was forgotten, so this host allocates no addresses; "
             f"it will stop once all other hosts confirm that (waiting for: {names or 'none'})"
         )
-        node.emit(FORGOTTEN(text, "to join as a new host, stop meshd and empty its state_dir"))
+        self._report(FORGOTTEN(text, "to join as a new host, stop meshd and empty its state_dir"))
+        return [*dict.fromkeys([*self._some(missing, ASKED_AT_ONCE), *again])]
 
     def _some(self, members: list[Member], most: int) -> list[Member]:
         return self._rng.sample(members, min(len(members), most))
@@ -125,13 +133,12 @@ class Dismissal:
 
         That includes forgotten hosts, because an expelled host may have forgotten them first.
         """
-        node = self._node
         return [
             member
-            for member in node.swim.members.values()
-            if member.id != node.me
+            for member in self._swim.members.values()
+            if member.id != self._swim.me
             and member.facts.signer  # earlier versions do not answer
-            and member.id not in node.authority.expelled
-            and member.id not in node.store.shut_out
-            and (member.state != State.LEFT or node.store.get(Kind.FORGOTTEN, member.id) is not None)
+            and member.id not in self._authority.expelled
+            and member.id not in self._store.shut_out
+            and (member.state != State.LEFT or self._store.get(Kind.FORGOTTEN, member.id) is not None)
         ]

@@ -5,13 +5,12 @@ either, it gives no addresses to other hosts until it has compared its state wit
 Hosts that it meets only afterwards do not count, because they may have learnt everything from this one.
 """
 
-from typing import TYPE_CHECKING
+from collections.abc import Callable
 
 from meshd.model import HostId, Item, Kind, Unchecked, Version
+from meshd.node.survey import Survey
+from meshd.state.store import Store
 from meshd.swim.members import Member, State
-
-if TYPE_CHECKING:
-    from meshd.node.core import Node
 
 PEERS = 2  # compare with this many live hosts (if available), because one peer may be out of date too
 
@@ -19,30 +18,38 @@ PEERS = 2  # compare with this many live hosts (if available), because one peer 
 class Freshness:
     """Tracks whether this host must still compare its state with peers before it grants addresses.
 
-    The pending check is stored on disk, so that it survives a restart of the daemon.
+    The pending check is stored on disk, so that it survives a restart of the daemon. ``others`` returns the
+    other members, and ``merge`` stores a record.
     """
 
-    def __init__(self, node: "Node") -> None:
-        self._node = node
+    def __init__(
+        self,
+        me: HostId,
+        store: Store,
+        survey: Survey,
+        others: Callable[[], list[Member]],
+        merge: Callable[[Item, HostId | None, float], None],
+    ) -> None:
+        self._me, self._store, self._survey, self._others, self._merge = me, store, survey, others, merge
         self._compared: set[HostId] = set()
 
     def doubt(self, now: float) -> None:
         """Begin the check, unless one is already pending."""
         self._compared.clear()
-        if not self._former() and (others := self._node.others()):
-            self._store(tuple(member.id for member in others), now)
+        if not self._former() and (others := self._others()):
+            self._write(tuple(member.id for member in others), now)
 
     def compared(self, peer: HostId, now: float) -> None:
         """Record that this host has all of a peer's records, and end the check if that is enough."""
         if self._listed():
             self._compared.add(peer)
             if not self._pending():
-                self._store((), now)
+                self._write((), now)
 
     def waiting_for(self, now: float) -> list[Member]:
         """Return the peers still to compare with, and sync with some. Empty if this host may grant."""
         pending = self._pending()
-        self._node.survey.ask([member for member in pending if member.state == State.ALIVE][:PEERS], now)
+        self._survey.ask([member for member in pending if member.state == State.ALIVE][:PEERS], now)
         return pending
 
     def _pending(self) -> list[Member]:
@@ -55,13 +62,13 @@ class Freshness:
     def _former(self) -> list[Member]:
         """Return the hosts that were members when the check began, and still are."""
         listed = {*self._listed()}
-        return [member for member in self._node.others() if member.id in listed] if listed else []
+        return [member for member in self._others() if member.id in listed] if listed else []
 
     def _listed(self) -> tuple[HostId, ...]:
-        record = self._node.store.get(Kind.UNCHECKED, self._node.me)
+        record = self._store.get(Kind.UNCHECKED, self._me)
         return record.body.hosts if record is not None and isinstance(record.body, Unchecked) else ()
 
-    def _store(self, hosts: tuple[HostId, ...], now: float) -> None:
-        me, before = self._node.me, self._node.store.get(Kind.UNCHECKED, self._node.me)
+    def _write(self, hosts: tuple[HostId, ...], now: float) -> None:
+        me, before = self._me, self._store.get(Kind.UNCHECKED, self._me)
         version = Version(0, 0 if before is None else before.version.counter + 1, me)
-        self._node.merge(Item(Kind.UNCHECKED, me, version, Unchecked(hosts)), None, now)
+        self._merge(Item(Kind.UNCHECKED, me, version, Unchecked(hosts)), None, now)

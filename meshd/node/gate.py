@@ -86,6 +86,17 @@ class Gate:
         recorded = record is None or getattr(record.body, "check", b"") == check(self._keys.key)
         return recorded and self._authority.complete
 
+    def briefing(self, had: Version) -> list[Item]:
+        """Return the records that a host needs to hand on the ring key. It ``had`` an earlier key version."""
+        since = max(had.incarnation, self._keys.version.incarnation - 1)
+        records: list[Item | None] = []
+        for expelled, body in self._authority.expelled.items():
+            if body.number > since:
+                records += self._store.get(Kind.ROLL, body.roll), self._store.get(Kind.FORGOTTEN, expelled)
+        if self._authority.expelled:
+            records.append(self.record)
+        return [*filter(None, records)]
+
     # --- tokens ---------------------------------------------------------------------------------------------
     def token(self, key: RingKey, *, once: bool, expires_ms: int, now_ms: int) -> Item:
         """Build the record of a token with its own key. Rotating the ring key invalidates it."""

@@ -4,12 +4,13 @@ It admits new hosts, keeps invalid records out of the store, withdraws them when
 hosts that are not members.
 """
 
-from typing import TYPE_CHECKING
+from collections import Counter
+from typing import Protocol
 
 import msgspec
 
 from meshd.model import (
-    POLICY_KINDS,
+    ALWAYS_SIGNED,
     Admission,
     Forgotten,
     HostId,
@@ -22,29 +23,54 @@ from meshd.model import (
     Version,
     carries_authority,
 )
-from meshd.node.authority import Trust
-from meshd.node.events import AdmissionChanged, Changed, Withdrawn
+from meshd.node.authority import Authority
+from meshd.node.dismissal import Dismissal
+from meshd.node.events import AdmissionChanged, Changed, NodeEvent, Withdrawn
+from meshd.node.gate import Gate
+from meshd.node.ringkeys import RingKeys
 from meshd.state.networks.revert import reverted
-from meshd.wire import proofs, rolls
+from meshd.state.store import Store
+from meshd.swim.core import Swim
+from meshd.wire import proofs
 from meshd.wire.opened import Data, Greeted, Greeting
 from meshd.wire.rolls import Keys
-
-if TYPE_CHECKING:
-    from meshd.node.core import Node
+from meshd.wire.seal import Sealer
 
 NEWCOMERS_MAX = 1024
-# Every version of meshd that writes these kinds signs them, so an unsigned one is rejected.
-ALWAYS_SIGNED = (Kind.ADMISSION, *POLICY_KINDS)
+
+
+class _Node(Protocol):
+    """The operations of core.Node through which the warden acts."""
+
+    counters: Counter[str]
+
+    @property
+    def established(self) -> bool: ...
+    def wall_ms(self, now: float) -> int: ...
+    def emit(self, *events: NodeEvent) -> None: ...
+    def merge(self, item: Item, source: HostId | None, now: float) -> None: ...
+    def place(self, item: Item, now: float) -> None: ...
+    def send_at_once(self, host: HostId, item: Item, now: float) -> None: ...
+    def set_in_sync(self, in_sync: bool, now: float) -> None: ...
 
 
 class Warden:
     """The part of a Node that decides which records may enter its store, and which must leave it."""
 
-    def __init__(self, node: "Node", trust: Trust) -> None:
-        self._node = node
-        self._trust = trust
-        self._store = node.store
-        self._authority = node.authority
+    def __init__(
+        self,
+        node: _Node,
+        store: Store,
+        authority: Authority,
+        gate: Gate,
+        ring: RingKeys,
+        swim: Swim,
+        sealer: Sealer,
+        dismissal: Dismissal,
+    ) -> None:
+        self._node, self._store, self._authority, self._gate = node, store, authority, gate
+        self._ring, self._swim, self._sealer, self._dismissal = ring, swim, sealer, dismissal
+        self._me = swim.me
         # The session of each host that has used the current ring key but is not admitted yet.
         self._newcomers: dict[HostId, bytes] = {}
 
@@ -63,17 +89,17 @@ class Warden:
     # --- admission ------------------------------------------------------------------------------------------
     def used_newest_key(self, opened: Greeting | Greeted | Data, now: float) -> None:
         """Take note of a host that has proved to hold this host's newest ring key."""
-        node, host = self._node, opened.host
-        member = node.swim.members.get(host)
+        host = opened.host
+        member = self._swim.members.get(host)
         if self._authority.rolls:
             new = member is None or not self._authority.knows(host, member.facts)
         else:
             # Without a roll, admissions are not required, but they are recorded so that `meshctl expel` can
             # show them. A host that is still joining admits nobody, because all hosts are new to it.
-            new = member is None and isinstance(opened, Greeting) and node.established
-        if not new or host == node.me or not node.gate.current:
+            new = member is None and isinstance(opened, Greeting) and self._node.established
+        if not new or host == self._me or not self._gate.current:
             return
-        session = node.sealer.session_of(host) if isinstance(opened, Data) else opened.session
+        session = self._sealer.session_of(host) if isinstance(opened, Data) else opened.session
         self._newcomers[host] = session or b""
         if len(self._newcomers) > NEWCOMERS_MAX:
             del self._newcomers[next(iter(self._newcomers))]
@@ -81,34 +107,21 @@ class Warden:
 
     def sponsor(self, host: HostId, now: float) -> None:
         """Admit a host whose session used the current key, once that session's member record has arrived."""
-        node, record = self._node, self._store.get(Kind.MEMBER, host)
+        record = self._store.get(Kind.MEMBER, host)
         facts = None if record is None else record.body
         if not isinstance(facts, MemberFacts) or self._newcomers.get(host) != facts.session:
             return
         del self._newcomers[host]
-        if not node.gate.current or self._authority.has_other_key(host, facts.key):
+        if not self._gate.current or self._authority.has_other_key(host, facts.key):
             return
-        by, at_ms, token = node.me, node.wall_ms(now), ""
+        by, at_ms, token = self._me, self._node.wall_ms(now), ""
         earlier = self._store.get(Kind.ADMISSION, host)
         if earlier is not None and isinstance(earlier.body, Admission):
             if self._authority.knows(host, facts):
                 return
             by, at_ms, token = earlier.body.by, earlier.body.at_ms, earlier.body.token
-        node.merge(
-            self._authority.admission(host, Keys(facts.key, facts.signer), by, at_ms, token), None, now
-        )
-
-    def brief(self, host: HostId, had: Version) -> None:
-        """Send a host that was just given the ring key the records that it needs to hand the key on."""
-        since = max(had.incarnation, self._node.ring.version.incarnation - 1)
-        records: list[Item | None] = []
-        for expelled, body in self._authority.expelled.items():
-            if body.number > since:
-                records += self._store.get(Kind.ROLL, body.roll), self._store.get(Kind.FORGOTTEN, expelled)
-        if self._authority.expelled:
-            records.append(self._node.gate.record)
-        for item in filter(None, records):
-            self._node.tell(host, item)
+        admission = self._authority.admission(host, Keys(facts.key, facts.signer), by, at_ms, token)
+        self._node.merge(admission, None, now)
 
     def seen(self, item: Item) -> Item:
         """Return a MEMBER record as this host interprets it.
@@ -127,27 +140,27 @@ class Warden:
         if admitted:
             self._store.shut_out.discard(host)
             self._node.place(self.seen(record), now)
-            self._node.swim.readmit(self.seen(record), now)
+            self._swim.readmit(self.seen(record), now)
         else:
             self._node.emit(*(Changed(change, None) for change in self._store.shut(host)))
             self._mark_left(host, now)
         self._node.emit(AdmissionChanged(host))
 
     def _mark_left(self, host: HostId, now: float) -> None:
-        if (member := self._node.swim.members.get(host)) is not None:
+        if (member := self._swim.members.get(host)) is not None:
             left = member.item(Rank.LEFT)
-            self._node.swim.observe(left, now)
+            self._swim.observe(left, now)
             self._node.place(left, now)
 
     def _note_expelled(self, item: Item, now: float) -> None:
         """Stop all communication with a host that the operator expelled."""
-        node, body = self._node, self._authority.expelled.get(item.id)
-        if body is None or item.id in node.sealer.expelled:
+        body = self._authority.expelled.get(item.id)
+        if body is None or item.id in self._sealer.expelled:
             return
         # Notify the expelled host, so that its daemon stops unless it has been tampered with.
-        node.send_at_once(item.id, self._notice(item, body), now)
-        node.sealer.expel(item.id)
-        node.ring.forget_questions()
+        self._node.send_at_once(item.id, self._notice(item, body), now)
+        self._sealer.expel(item.id)
+        self._ring.forget_questions()
         self._mark_left(item.id, now)
 
     def _notice(self, item: Item, body: Forgotten) -> Item:
@@ -170,10 +183,10 @@ class Warden:
 
     def judge(self, item: Item, source: HostId | None, now: float) -> Item | None:
         """Validate a newer record. Return it for storing, signed if necessary, or None to reject it."""
-        node, body, authority = self._node, item.body, self._authority
+        body, authority = item.body, self._authority
         if isinstance(body, MemberFacts):
             return self._refuse("host key") if authority.has_other_key(item.id, body.key) else item
-        if isinstance(body, RingKeyFacts) and not node.ring.proved(
+        if isinstance(body, RingKeyFacts) and not self._ring.proved(
             item.version, body.expelled, body.signature
         ):
             return self._refuse("ring key")  # if this record were stored, no later key could replace it
@@ -182,21 +195,21 @@ class Warden:
         if carries_authority(item) and source is not None and proofs.author(item) is None:
             if item.kind in ALWAYS_SIGNED:
                 return self._refuse("record")
-            item = authority.vouch(item, safe=node.gate.current)
+            item = authority.vouch(item, safe=self._gate.current)
         if not authority.stands(item):
             return self._refuse("record")
-        if isinstance(body, Forgotten) and item.id == node.me and self._store.lookup(item.key) is None:
-            notice = self._trust.signed(body.signature, rolls.text(self._trust.cluster, node.me, body.roll))
-            if not notice and not authority.is_expulsion(item):
-                node.dismissal.hear(item, now)
-                return None
+        if isinstance(body, Forgotten) and item.id == self._me and self._store.lookup(item.key) is None:
+            if authority.is_notice(body) or authority.is_expulsion(item):
+                return item
+            self._dismissal.hear(item, now)
+            return None
         return item
 
     def _refuse(self, what: str) -> Item | None:
         self._node.counters[f"refused {what}"] += 1
         return None
 
-    def follow(self, item: Item, source: HostId | None, now: float) -> None:
+    def follow(self, item: Item, now: float) -> None:
         """Act on a record that has entered the store."""
         known = len(self._authority.rolls)
         self._authority.note(item)
@@ -205,8 +218,6 @@ class Warden:
                 self._review(now)
             case Forgotten() if item.id in self._authority.expelled:
                 self._note_expelled(item, now)
-            case RingKeyFacts():
-                self._node.ring_talk.told(item, source, now)
             case Admission() | MemberFacts():
                 self._review_host(item.id, now)
 
@@ -221,11 +232,13 @@ class Warden:
         if not authority.rolls:
             return
         self._newcomers.clear()
-        self._node.ring.forget_questions()
-        self._node.dismissal.cancel()
+        self._ring.forget_questions()
+        self._dismissal.cancel()
         for item in [*authority.signed_items()]:
             if not authority.stands(item):
-                if not (at_start and item.kind not in POLICY_KINDS and proofs.author(item) is None):
+                # An unsigned admission does no harm, because it admits nobody.
+                needs_proof = item.kind in ALWAYS_SIGNED and item.kind != Kind.ADMISSION
+                if not at_start or needs_proof or proofs.author(item) is not None:
                     self._withdraw(item, now)
             elif item.kind == Kind.NETWORK and not at_start:
                 self._revert_updates(item, now)
@@ -233,23 +246,22 @@ class Warden:
             self._review_host(item.id, now)
 
     def _withdraw(self, item: Item, now: float) -> None:
-        node = self._node
         change = self._store.withdraw(item, self._authority.stands)
-        node.emit(Changed(change, None), Withdrawn(item))
+        self._node.emit(Changed(change, None), Withdrawn(item))
         # The withdrawn record may have replaced valid ones that peers still have, so sync before deleting.
         if item.kind != Kind.ADMISSION:
-            node.set_in_sync(False, now)
+            self._node.set_in_sync(False, now)
         left = self._store.get(Kind.MEMBER, item.id) if item.kind == Kind.FORGOTTEN else None
         if change.item is None and left is not None and left.version.counter == Rank.LEFT:
             # `forget` also marked the host as left. Mark it as failed, which it refutes if it is running.
             failed = Version(left.version.incarnation + 1, Rank.FAILED, left.version.writer)
-            node.merge(msgspec.structs.replace(left, version=failed), None, now)
+            self._node.merge(msgspec.structs.replace(left, version=failed), None, now)
 
     def _revert_updates(self, item: Item, now: float) -> None:
         """Undo invalid updates to a network that were carried over into a member's later, valid update."""
         versions = [*self._store.history(item.key), item]
         known = [at for at, each in enumerate(versions) if self._authority.listed(each)]
         since = versions[known[-1] :] if known else versions
-        if (corrected := reverted(since, self._authority.stands, self._node.me)) is not None:
+        if (corrected := reverted(since, self._authority.stands, self._me)) is not None:
             self._node.merge(self._authority.sign(corrected), None, now)
             self._store.forget_history(item.key)

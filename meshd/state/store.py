@@ -21,27 +21,9 @@ from collections.abc import Callable, Iterator, Sequence, Set
 import msgspec
 
 from meshd.config import TOMBSTONES_MIN
-from meshd.model import (
-    FIRST_LOCAL_KIND,
-    MOVED,
-    POLICY_KINDS,
-    Body,
-    HostFacts,
-    HostId,
-    Item,
-    Key,
-    Kind,
-    Version,
-)
+from meshd.model import FIRST_LOCAL_KIND, MOVED, RESTORABLE, Body, HostFacts, HostId, Item, Key, Kind, Version
 from meshd.spread.digest import DigestTable
 
-REVERSIBLE = (
-    *POLICY_KINDS,
-    Kind.NETWORK,
-    Kind.RECORD,
-    Kind.SERVICE,
-    Kind.FORGOTTEN,
-)  # kinds whose replaced records are kept
 # Replaced versions are kept for this many recently changed records. If any other record is withdrawn, its
 # earlier version must come from a peer.
 HISTORY_KEYS = 1024
@@ -149,7 +131,7 @@ class Store:
             self._file_local(item)
         elif item.kind in (Kind.HOST, Kind.FORGOTTEN):
             changes += self._sink(item.id)
-        if before is not None and item.kind in REVERSIBLE:
+        if before is not None and item.kind in RESTORABLE:
             self._remember(before)
         return changes
 

@@ -9,7 +9,7 @@ from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
 from meshd.config import ITEM_MAX_BYTES
-from meshd.model import ID_BYTES, POLICY_KINDS, HostId, Item, Kind, Roll, Version
+from meshd.model import ID_BYTES, KINDS, HostId, Item, Kind, Roll, Version
 from meshd.wire.pack import pack
 from meshd.wire.proofs import content
 
@@ -57,7 +57,7 @@ def make(
     """Build an unsigned roll, or return None if it would not fit in a record.
 
     If space is short, tombstones are left out, because losing one only brings back an unused network or
-    name. Tombstones of policy rules and isolations are kept longest, because losing one can revive a rule.
+    name. Vital tombstones are kept longest: losing that of a policy rule, for example, can revive the rule.
     """
     replaced = b"".join(sorted(after))
     entries = b"".join(
@@ -66,7 +66,7 @@ def make(
     room = (ROOM_BYTES - len(replaced) - len(entries)) // MARK_BYTES
     if room < sum(not item.dead for item in records):
         return None
-    fitting = sorted(records, key=lambda item: (item.dead, item.kind not in POLICY_KINDS))[:room]
+    fitting = sorted(records, key=lambda item: (item.dead, not KINDS[item.kind].vital_tombstones))[:room]
     return Roll(expelled, salt, replaced, entries, b"".join(_mark(salt, content(item)) for item in fitting))
 
 
