@@ -100,26 +100,13 @@ def _item(kind: int, dead: bool) -> st.SearchStrategy[Item]:
 
 
 LOCAL_KINDS = tuple(kind for kind in LIVE_BODY if kind >= FIRST_LOCAL_KIND)
-NEVER_DEAD = (
-    Kind.LOCAL_BRIDGE,
-    Kind.DOCKER_NETWORK,
-    Kind.CONFIRMED,
-    Kind.INVITATION,
-    Kind.TAKEOVER,
-    Kind.NOTICED,
-    Kind.UNCHECKED,
-)
 GOSSIPED_ITEMS = st.one_of(
     [_item(kind, False) for kind in LIVE_BODY if kind not in LOCAL_KINDS]
     + [_item(kind, True) for kind in DEAD_BODY if kind not in LOCAL_KINDS]
 )
 LOCAL_ITEMS = st.one_of(
-    [
-        _item(kind, dead)
-        for kind in LOCAL_KINDS
-        for dead in (False, True)
-        if not dead or kind not in NEVER_DEAD
-    ]
+    [_item(kind, False) for kind in LOCAL_KINDS]
+    + [_item(kind, True) for kind in (*DEAD_BODY, Kind.ATTACHMENT) if kind in LOCAL_KINDS]
 )
 
 _SPECIAL = {
