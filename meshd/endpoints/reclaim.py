@@ -6,7 +6,6 @@ the request waits for that attach, because the process that began it may be dead
 """
 
 import os
-import shlex
 from collections.abc import Awaitable, Callable, Iterable
 from typing import TypeVar
 
@@ -49,7 +48,7 @@ def _forget_hint(tables: Tables, holders: Iterable[EndpointId]) -> str:
     for host in sorted({tables.endpoints[id_].host for id_ in holders if id_ in tables.endpoints}):
         member = tables.members.get(host)
         if member is not None and member.state == State.FAILED:
-            name = shlex.quote(member.facts.name)
+            name = member.facts.name
             return f"; its host {name} has failed; if that host is permanently off: {shell.forget(name)}"
     return ""
 

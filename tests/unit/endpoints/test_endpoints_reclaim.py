@@ -5,11 +5,12 @@ from contextlib import asynccontextmanager
 
 import pytest
 import trio
+from msgspec.structs import replace
 
 from meshd.endpoints.reclaim import gone, reclaim_and_retry
 from meshd.endpoints.request import AttachRequest, Netns
 from meshd.errors import Conflict, InUse
-from meshd.model import Kind
+from meshd.model import Kind, Rank
 from meshd.networks import networks
 from meshd.networks.removal import remove_network
 from meshd.state.networks.request import NetworkRequest
@@ -226,3 +227,14 @@ async def test_all_are_gone_whose_link_ended_or_whose_device_nobody_will_take():
     host.locks.left.add(left.id)
     host.locks.callers[killed.id] = NOBODYS_PID
     assert await gone(host, host.attachments) == {ended.id, left.id, killed.id}
+
+
+async def test_the_hint_about_an_address_on_a_failed_host_quotes_its_name_once():
+    world = World(2)
+    one, two = world.hosts
+    await networks.create_network(one, NetworkRequest("blue", "overlay", ("10.1.0.0/24",)))
+    await attach(two, ask(7, ips=("10.1.0.9",)))
+    one.knows(two.me, Rank.FAILED, replace(one.members[two.me].facts, name="old box"))
+    with pytest.raises(InUse) as refused:
+        await attach(one, ask(8, ips=("10.1.0.9",)))
+    assert refused.value.hint.endswith(": meshctl forget 'old box' --fenced")
