@@ -29,9 +29,11 @@ def nesting(value) -> int:
     return 0
 
 
+texts = st.text('[]{}"\\,: a\né😀')  # the characters that could be mistaken for structure, and a few others
 json_values = st.recursive(
-    st.none() | st.booleans() | st.integers() | st.text(),
-    lambda inner: st.lists(inner) | st.dictionaries(st.text(), inner),
+    st.none() | st.booleans() | st.integers() | texts,
+    lambda inner: st.lists(inner) | st.dictionaries(texts, inner),
+    max_leaves=12,
 )
 
 

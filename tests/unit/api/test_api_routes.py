@@ -57,23 +57,20 @@ LOOKS = ("/v1/trace", "/v1/ping")
 
 
 # --- authorisation --------------------------------------------------------------------------------------------
-@pytest.mark.parametrize("who", PEERS)
 @pytest.mark.parametrize("route", ROUTES, ids=lambda route: f"{route.method} {route.path}")
-async def test_who_may_call_what(who, route):
-    peer, reads, changes = PEERS[who]
-    site = Site()
-    status, document = await site.ask(
-        route.method, route.path.format(**{route.variable: "nosuch"}), peer=peer
-    )
-    allowed = changes or (
-        reads and (route.method == "GET" or route.path in LOOKS) and route.path != "/v1/token"
-    )
-    assert (status == 403) is not allowed
-    if not allowed:
-        assert document["code"] == "forbidden"
-        assert ("it is a secret" in document["error"]) == (reads and route.path == "/v1/token")
-        (line,) = site.log.lines
-        assert (line["uid"], line["pid"], line["result"]) == (peer.uid, peer.pid, "forbidden")
+async def test_who_may_call_what(route):
+    site, path = Site(), route.path.format(**{route.variable: "nosuch"})
+    for_readers = (route.method == "GET" or route.path in LOOKS) and route.path != "/v1/token"
+    for who, (peer, reads, changes) in PEERS.items():
+        site.log.lines.clear()
+        status, document = await site.ask(route.method, path, peer=peer)
+        allowed = changes or (reads and for_readers)
+        assert (status == 403) is not allowed, who
+        if not allowed:
+            assert document["code"] == "forbidden"
+            assert ("it is a secret" in document["error"]) == (reads and route.path == "/v1/token")
+            (line,) = site.log.lines
+            assert (line["uid"], line["pid"], line["result"]) == (peer.uid, peer.pid, "forbidden")
 
 
 def test_every_route_that_changes_or_shows_a_secret_needs_root_and_is_logged():

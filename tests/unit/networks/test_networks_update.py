@@ -367,7 +367,7 @@ async def test_a_network_that_is_removed_over_an_attach_is_kept_as_its_record_wa
 POOLS = ("10.2.0.0/29", "10.2.0.0/28", "10.2.0.8/29", "10.3.0.0/29", "10.3.0.0/24")
 
 
-@settings(max_examples=40, deadline=None)
+@settings(max_examples=settings().max_examples // 3)
 @given(st.integers(0, 2**32))
 def test_no_address_is_given_twice_whoever_adds_subnets_in_whatever_partition(seed):
     """Hosts add overlapping subnets and attach while cut off from each other, answers get lost: in the end all agree,

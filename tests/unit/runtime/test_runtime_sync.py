@@ -8,6 +8,7 @@ from types import SimpleNamespace
 import pytest
 import trio
 
+from meshd.config import ARRAY_MAX
 from meshd.model import Address, Item, Kind, MemberFacts, Network, Subnet, Version
 from meshd.node import Node, Trust
 from meshd.runtime.streams import ITEMS_AT_ONCE, Streams
@@ -18,7 +19,7 @@ from meshd.wire.stream import Channel
 pytestmark = pytest.mark.slow
 
 RING = Keyring(keys=(RingKey(id=0x1234, secret=b"k" * 32),))
-ITEMS = 1500
+ITEMS = ARRAY_MAX + 50  # more than one message can list
 
 
 class End:

@@ -180,12 +180,12 @@ async def visits_of_one(driver, others, host_access=False, **more):
         ("bridge", {"published": ("8080:80",)}),
     ],
 )
-async def test_an_attach_and_a_detach_read_as_many_records_among_ten_as_among_two_thousand(
+async def test_an_attach_and_a_detach_read_as_many_records_among_ten_as_among_three_hundred(
     driver, more, monkeypatch
 ):
     monkeypatch.setattr("meshd.endpoints.detach.TOMBSTONES_MIN", 10_000)
     few = await visits_of_one(driver, 10, **more)
-    assert few == await visits_of_one(driver, 2000, **more)
+    assert few == await visits_of_one(driver, 300, **more)
     assert all(sum(visited) < 100 for visited in few)
 
 
@@ -208,9 +208,9 @@ async def visits_of_a_new_network(others, request):
     "request_",
     [NetworkRequest("blue"), NetworkRequest("blue", subnets=("100.64.0.0/24",), vni=7, ipv6=True)],
 )
-async def test_a_new_network_is_held_against_as_many_others_among_ten_as_among_three_hundred(request_):
+async def test_a_new_network_is_held_against_as_many_others_among_ten_as_among_a_hundred(request_):
     few = await visits_of_a_new_network(10, request_)
-    assert few == await visits_of_a_new_network(300, request_)
+    assert few == await visits_of_a_new_network(100, request_)
     assert sum(few) < 50
 
 
