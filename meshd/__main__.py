@@ -65,12 +65,12 @@ def main(argv: list[str] | None = None) -> int:
             from meshd.docker import synccommand
 
             synccommand.main(settings)
-        # Imports create little garbage, yet garbage collection during them took a sixth of the start-up time.
+        # Start-up creates little garbage, yet collecting it took a sixth of the time. The daemon enables the
+        # collector again once it has loaded its state.
         gc.disable()
         fips.check()  # check first, because importing the daemon already computes hashes
         from meshd import daemon  # imported late, because --check does not need it
 
-        gc.enable()
         if daemon.main(settings, Path(options.config)):
             return EXIT_LEFT
     except ConfigError as error:

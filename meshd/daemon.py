@@ -38,9 +38,7 @@ from meshd.hosts.seeds import Seeds
 from meshd.http import activation
 from meshd.http.activation import PassedSockets
 from meshd.kernel.namespace import Namespace
-from meshd.model import (
-    HostFacts,
-)
+from meshd.model import HostFacts
 from meshd.networks.ensure import ensure_bridge
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.hooks import Job
@@ -49,6 +47,8 @@ from meshd.runtime.watchdog import Watchdog, period_of
 from meshd.storage import identity
 
 log = structlog.get_logger()
+
+NO_DOCKER = AlarmKind("no-docker", check="Docker")
 
 # The downtime that a stopping daemon announces to its peers. It covers systemd's RestartSec plus start-up.
 RESTART_ANNOUNCED_S = 30.0
@@ -104,6 +104,7 @@ async def _run(settings: Settings, source: Path) -> bool:
         host = await startup.replace_cloned_identity(settings, host, place, stack)
         cluster = startup.connect(settings, source, host, place, namespace, watch, watchdog)
         gc.freeze()  # the loaded objects are long-lived, so the collector can skip them
+        gc.enable()  # __main__.py disabled it
         startup.report_state(cluster, host)
         facts = ownaddress.host_facts(cluster, place.underlay)
         await _serve(cluster, facts, passed, watchdog)
@@ -111,12 +112,7 @@ async def _run(settings: Settings, source: Path) -> bool:
     raise AssertionError("unreachable: an error is raised, never swallowed")
 
 
-async def _serve(
-    cluster: Cluster,
-    facts: HostFacts,
-    passed: PassedSockets,
-    watchdog: Watchdog,
-) -> None:
+async def _serve(cluster: Cluster, facts: HostFacts, passed: PassedSockets, watchdog: Watchdog) -> None:
     run_dir = Path(cluster.settings.host.run_dir)
     async with trio.open_nursery() as nursery:
         cluster.start(nursery)
@@ -166,7 +162,7 @@ async def _serve(
         resolver = cluster.part(Resolver)
         # Start DNS last, because indexing 100,000 names takes 0.25 s. Queries wait in the socket meanwhile.
         nursery.start_soon(resolver.run, dns)
-        nursery.start_soon(watchdog.run, notify, "WATCHDOG=1")
+        nursery.start_soon(watchdog.run, notify)
         nursery.start_soon(update_status_line, cluster)
         await _until_stopped(cluster)
         notify("STOPPING=1")
@@ -214,15 +210,9 @@ def _docker(cluster: Cluster, passed: PassedSockets, watchdog: Watchdog) -> Dock
         return None
 
     def troubled(why: str) -> None:
-        if why:
-            cluster.alarms.report(NO_DOCKER(why, remedy="systemctl restart meshd"))
-        else:
-            cluster.alarms.clear(NO_DOCKER)
+        cluster.alarms.update(NO_DOCKER, NO_DOCKER(why, remedy="systemctl restart meshd") if why else None)
 
     return DockerServer(cluster, path, passed.take("docker"), troubled, watchdog.loop("docker"))
-
-
-NO_DOCKER = AlarmKind("no-docker", check="Docker")
 
 
 async def _until_stopped(cluster: Cluster) -> None:
@@ -263,8 +253,7 @@ def _first_error() -> Iterator[None]:
     try:
         yield
     except BaseExceptionGroup as group:
-        found = group.subgroup(MeshdError)
-        error: BaseException | None = found
+        error: BaseException | None = group.subgroup(MeshdError)
         while isinstance(error, BaseExceptionGroup):
             error = error.exceptions[0]
         if error is None:

@@ -27,7 +27,7 @@ from meshd.hosts.ringkeys import RingFile
 from meshd.hosts.routes import ROUTES
 from meshd.model import Forgotten, Kind
 from meshd.runtime.cluster import Cluster
-from meshd.runtime.hooks import Hooks, Job
+from meshd.runtime.hooks import Hooks, Job, Update
 from meshd.runtime.reports import DevicesChanged
 from meshd.state.store import Change
 from meshd.swim import events as swim
@@ -37,7 +37,6 @@ def _hooks(cluster: Cluster) -> Hooks:
     mtu, offload, own_address = MtuWatch(), Offload(), OwnAddress(cluster, cluster.bound)
     ring_file = RingFile(cluster.settings.host.state_dir, cluster.node.sealer.keyring)
     solitude, whereabouts = NoPeersWatch(), AddressChecks()
-
     record, expiry = OwnRecord(cluster), Expiry(cluster)
 
     def forgotten(change: Change) -> None:
@@ -46,7 +45,9 @@ def _hooks(cluster: Cluster) -> Hooks:
         elif change.body is not None and cluster.node.in_sync(cluster.now()):
             cluster.background(leave.take_over, cluster)
 
-    def host_changed(_: Change) -> None:
+    def host_changed(update: Update) -> None:
+        if update.sender is not None and update.key.id == cluster.me:
+            cluster.background(record.uphold)
         if not cluster.operator:
             cluster.background(operators.learn_operator, cluster)
 
@@ -57,10 +58,6 @@ def _hooks(cluster: Cluster) -> Hooks:
     def member_changed(event: object) -> None:
         expiry.check()
         recheck_admission(event)
-
-    def record_changed(event: node.Changed) -> None:
-        if event.source is not None and event.change.key == (Kind.HOST, cluster.me):
-            cluster.background(record.uphold)
 
     def ring_changed(event: node.RingChanged) -> None:
         cluster.background(cluster.part(RingFile).keep, cluster)
@@ -80,7 +77,6 @@ def _hooks(cluster: Cluster) -> Hooks:
         parts=[record, expiry, mtu, offload, own_address, ring_file],
         on_record={Kind.FORGOTTEN: forgotten, Kind.HOST: host_changed},
         on_event={
-            node.Changed: record_changed,
             node.PathChanged: lambda _: mtu.look(cluster),
             node.RingChanged: ring_changed,
             node.JoinAsked: partial(cluster.background, invitations.admit, cluster),

@@ -23,17 +23,7 @@ from meshd.kernel.host import brnetfilter
 from meshd.kernel.namespace import Namespace
 from meshd.kernel.wireguard.tunnel import Wireguard
 from meshd.messages import Message
-from meshd.model import (
-    Address,
-    EndpointId,
-    HostId,
-    Item,
-    Key,
-    NetworkId,
-    Version,
-    carries_authority,
-    text_id,
-)
+from meshd.model import Address, EndpointId, HostId, Item, Key, NetworkId, Version, carries_authority, text_id
 from meshd.node import (
     AdmissionChanged,
     Changed,
@@ -111,12 +101,10 @@ class Cluster(Tables):
         self.entropy = entropy
         self.boot_id = boot_id
         self.secret = secret
-        self.operator = operator
-        """The operator's public key that this host trusts, or b"" if there is none."""
+        self.operator = operator  # the operator's public key that this host trusts, or b"" if there is none
         self.former_operators = former_operators
         """Earlier operator keys whose expulsions this host still accepts."""
-        self.tunnel_key = tunnel_key
-        """This host's public WireGuard key."""
+        self.tunnel_key = tunnel_key  # this host's public WireGuard key
         self.mark = mark
         self.kernel = kernel
         self.hooks = Registry()
@@ -126,9 +114,8 @@ class Cluster(Tables):
         """Failed hosts whose FDB and neighbour entries have expired."""
         self.lag = Lag()
         self.disk = disk
-        self.bound = bound
-        """The address to which the gossip sockets were bound at start-up."""
-        self._durable: set[tuple[Key, Version]] = set()
+        self.bound = bound  # the address to which the gossip sockets were bound at start-up
+        self._durable: set[tuple[Key, Version]] = set()  # the records being committed, which are on disk
         self._sequence = store.own_sequence(me)
         self._nursery: trio.Nursery | None = None
         self.locks = Locks()
@@ -137,8 +124,7 @@ class Cluster(Tables):
         self.kept: frozenset[NetworkId] = frozenset()
         """Networks that have running containers but no record (see ``keep``)."""
         self._keeps_tunnel = False
-        self.served = Served()
-        """The addresses and networks for which the kernel balances connections."""
+        self.served = Served()  # the addresses and networks for which the kernel balances connections
         self.bridge_netfilter = brnetfilter.is_loaded()
         self.left = trio.Event()
         self.gossip, self.streams, self.reconciler, self.wireguard = connect(self)
@@ -149,7 +135,9 @@ class Cluster(Tables):
             for ruleset in hooks.rulesets:
                 self.reconciler.manage(ruleset)
         for item in store.everything():
-            self._derive(Change(item.key, item, None), now)
+            change = Change(item.key, item, None)
+            self.derive(change, now)
+            self.hooks.index(change)
 
     def part(self, form: type[T]) -> T:
         """Return a feature's state, given its class (Hooks.parts)."""
@@ -228,12 +216,16 @@ class Cluster(Tables):
             self.bridge_netfilter = loaded
             self.reprogram(None)
 
+    def networks_in_use(self) -> set[NetworkId]:
+        """Return the networks on which this host has an endpoint or publishes a service."""
+        return {*self.endpoints.networks_of(self.me), *self.served.published()}
+
     def tunnel(self, coming: Iterable[NetworkId] = ()) -> tunnel.Tunnel | None:
         """Return the desired state of the WireGuard tunnel, or None if no encrypted network is in use here.
 
         ``coming`` lists networks whose first local endpoint has no record yet.
         """
-        here = {*self.endpoints.networks_of(self.me), *coming, *self.served.published()}
+        here = {*self.networks_in_use(), *coming}
         encrypted = [id_ for id_ in here if id_ in self.networks and is_encrypted(self.networks[id_])]
         if not encrypted and not self._keeps_tunnel:
             return None
@@ -272,10 +264,11 @@ class Cluster(Tables):
 
         def put() -> None:
             for key in forget:
-                change = Change(key, None, self.store.drop(key))
-                self._derive(change, self.now())
-                self.hooks.on_record(change)
-            self._put(items)
+                self._follow(Change(key, None, self.store.drop(key)), None)
+            self._durable = {(item.key, item.version) for item in items}
+            self.node.put(items, self.now())
+            self.gossip.pump()
+            self._durable.clear()  # records that were not newer caused no event, so they are still in the set
 
         with trio.CancelScope(shield=True):
             await self.disk.commit([*items, *forget], put)
@@ -283,13 +276,6 @@ class Cluster(Tables):
     async def on_disk(self) -> None:
         """Wait until all queued journal entries are on disk. Raises Unavailable."""
         await self.disk.commit(())
-
-    def _put(self, items: Sequence[Item]) -> None:
-        """Put items that are already on disk into the store."""
-        self._durable |= {(item.key, item.version) for item in items}
-        self.node.put(items, self.now())
-        self.gossip.pump()
-        self._durable.clear()  # records that were not newer caused no event, so they are still in the set
 
     def next_seq(self) -> int:
         """Return the sequence number for this host's next ENDPOINT write. Numbers are never reused."""
@@ -353,12 +339,13 @@ class Cluster(Tables):
             self._durable.discard((item.key, item.version))
         else:
             self.disk.note(item)
-        self._derive(change, self.now())
-        self.hooks.on_record(change)
+        self._follow(change, event.source)
 
-    def _derive(self, change: Change, now: float) -> None:
-        self.derive(change, now)
+    def _follow(self, change: Change, sender: HostId | None) -> None:
+        """Update all lookup tables, then let the features react."""
+        self.derive(change, self.now())
         self.hooks.index(change)
+        self.hooks.on_record(change, sender)
 
     def _report(self, event: object) -> None:
         if self._nursery is not None:

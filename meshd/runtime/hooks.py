@@ -32,6 +32,12 @@ class Finding(msgspec.Struct, frozen=True):
     host: str = ""
 
 
+class Update(Change, frozen=True):
+    """A change to a record, as ``Hooks.on_record`` receives it."""
+
+    sender: HostId | None  # the peer that sent the record, or None if this host made the change
+
+
 class Job(NamedTuple):
     """A periodic job (housekeeping.py). If it raises MeshdError, the other jobs still run."""
 
@@ -51,7 +57,7 @@ class Hooks:
 
     It is called for each stored record at start-up, in any order, and then for each change.
     """
-    on_record: Mapping[int, Callable[[Change], None]] = field(default_factory=dict)
+    on_record: Mapping[int, Callable[[Update], None]] = field(default_factory=dict)
     """By record kind: reacts to a change, once all lookup tables reflect it. It is not called at start-up."""
     on_event: Mapping[type, Callable[[Any], None]] = field(default_factory=dict)
     """By class: reacts to an event of the gossip core (node/events.py, swim/events.py) or the reconciler."""
@@ -77,7 +83,7 @@ class Registry:
     def __init__(self) -> None:
         self._parts: dict[type, object] = {}
         self._index: dict[int, list[Callable[[Change], None]]] = defaultdict(list)
-        self._on_record: dict[int, list[Callable[[Change], None]]] = defaultdict(list)
+        self._on_record: dict[int, list[Callable[[Update], None]]] = defaultdict(list)
         self._on_event: dict[type, list[Callable[[Any], None]]] = defaultdict(list)
         self._on_message: dict[type, list[Callable[[HostId, Any], None]]] = defaultdict(list)
         self.tasks: list[Callable[[], Awaitable[None]]] = []
@@ -108,10 +114,11 @@ class Registry:
         for index in self._index[change.key.kind]:
             index(change)
 
-    def on_record(self, change: Change) -> None:
+    def on_record(self, change: Change, sender: HostId | None) -> None:
         """Let the features react to a changed record."""
+        update = Update(change.key, change.item, change.before, sender)
         for react in self._on_record[change.key.kind]:
-            react(change)
+            react(update)
 
     def on_event(self, event: object) -> None:
         """Let the features react to an event."""

@@ -118,8 +118,7 @@ class Tables(ABC):
     def derive(self, change: Change, now: float) -> None:
         """Update the tables for one change to the store."""
         kind, item_id = change.key
-        item = change.item
-        body = item.body if item is not None and not item.dead else None
+        item, body = change.item, change.body
         if item is not None:
             self.usage.observe(item, now)
         elif kind in (Kind.ENDPOINT, Kind.LOCAL_ENDPOINT):
@@ -177,10 +176,14 @@ class Tables(ABC):
     def _derive_endpoint(self, id_: EndpointId, endpoint: Endpoint | None) -> None:
         before = self.endpoints.get(id_)
         _set(self.endpoints, id_, endpoint)
-        here = endpoint is not None and endpoint.host == self.me
-        self.published.put(id_, endpoint.published if endpoint is not None and here else ())
-        for network in {each.network for each in (before, endpoint) if each is not None}:
-            self.reprogram(network, id_)
+        if endpoint is not None and endpoint.host == self.me:
+            self.published.put(id_, endpoint.published)
+        elif before is not None:
+            self.published.put(id_, ())
+        if before is not None:
+            self.reprogram(before.network, id_)
+        if endpoint is not None and (before is None or before.network != endpoint.network):
+            self.reprogram(endpoint.network, id_)
 
     def _known(self, network_id: NetworkId, network: Network) -> Network | None:
         """Return the network including the subnets that grants have added.

@@ -73,7 +73,7 @@ class Watchdog:
             if now - loop.last > self.period_s * WATCHDOG_PATIENCE[name]
         ]
 
-    async def run(self, feed: Callable[[str], object], food: str) -> None:
+    async def run(self, notify: Callable[[str], object]) -> None:
         """Feed the watchdog until cancelled. Returns at once if there is no watchdog."""
         if math.isinf(self.period_s):
             return
@@ -82,7 +82,7 @@ class Watchdog:
         while True:
             stalled = self.stalled(trio.current_time())
             if not stalled:
-                feed(food)
+                notify("WATCHDOG=1")
             if stalled != self._stalled:
                 self._stalled = stalled
                 if stalled:

@@ -80,7 +80,7 @@ class Process:
                 **{name: lambda *args, name=name: self.tuned.update({name: args}) for name in names}
             )
 
-        monkeypatch.setattr(daemon, "gc", tuning("set_threshold", "freeze"))
+        monkeypatch.setattr(daemon, "gc", tuning("set_threshold", "freeze", "enable"))
         monkeypatch.setattr(daemon, "sys", tuning("setswitchinterval"))
         monkeypatch.setattr(daemon, "ctypes", SimpleNamespace(CDLL=lambda _: tuning("mallopt")))
         monkeypatch.setattr(daemon, "signal", SimpleNamespace(**vars(signal) | vars(tuning("signal"))))
@@ -197,12 +197,19 @@ async def test_a_start_recovers_then_serves_then_adopts_the_kernel_and_only_then
         )
         assert args["READY=1"] == ("STATUS=h: hosts: 1 alive; 0 endpoints here; kernel in sync",)
         watchdog, *feeding = args["watchdog"]
-        assert (watchdog.period_s, feeding) == (30, [daemon.notify, "WATCHDOG=1"])
+        assert (watchdog.period_s, feeding) == (30, [daemon.notify])
         assert watchdog.stalled(1000) == ["gossip", "netlink", "api", "cni"]
         with pytest.raises(StateError, match="another meshd is using"):
             identity.lock(server.state_dir)
     assert process.tuned.pop("signal") == (signal.SIGHUP, signal.SIG_IGN), "a reload must not end a start"
-    assert process.tuned.keys() == {"log", "set_threshold", "freeze", "mallopt", "setswitchinterval"}
+    assert process.tuned.keys() == {
+        "log",
+        "set_threshold",
+        "freeze",
+        "enable",
+        "mallopt",
+        "setswitchinterval",
+    }
 
 
 async def test_the_daemon_starts_on_a_libc_without_mallopt(process, monkeypatch):

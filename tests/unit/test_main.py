@@ -24,14 +24,15 @@ def started(monkeypatch):
         daemon, "main", lambda said, path: found.append((said.docker.socket, str(path), gc.isenabled()))
     )
     monkeypatch.setattr(namesender, "main", found.append)
-    return found
+    yield found
+    gc.enable()  # as the daemon would have done
 
 
 @pytest.mark.parametrize(
     ("argv", "what"),
     [
-        ([], [("/engine", "/etc/meshd/meshd.toml", True)]),
-        (["--config", "f"], [("/engine", "f", True)]),
+        ([], [("/engine", "/etc/meshd/meshd.toml", False)]),
+        (["--config", "f"], [("/engine", "f", False)]),
         (["--docker-names"], ["/engine"]),
         (["--check"], []),
     ],

@@ -233,6 +233,17 @@ async def test_a_hosts_record_overrules_an_equal_one_that_another_wrote(cluster,
     assert cluster.store.get(Kind.HOST, ME).version == (7, 2**60 + 1, ME)
 
 
+@pytest.mark.parametrize(("host", "from_peer"), [(ME, True), (ME, False), (OTHER, True)])
+async def test_a_host_defends_its_record_only_when_a_peer_sends_another_version(cluster, host, from_peer):
+    started, item = [], Item(Kind.HOST, host, Version(7, 2**60, OTHER), FACTS)
+    cluster.background = lambda job, *_: started.append(job)
+    if from_peer:
+        hear(cluster, item)
+    else:
+        await cluster.commit([item])
+    assert (cluster.part(OwnRecord).uphold in started) == (host == ME and from_peer)
+
+
 async def test_an_operator_is_obeyed_at_once_and_named_in_the_hosts_record(cluster):
     await cluster.part(OwnRecord).drain(True)
     await cluster.part(OwnRecord).trust(b"o" * 32, (b"f" * 32,))

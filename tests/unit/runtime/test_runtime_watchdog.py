@@ -49,7 +49,7 @@ async def test_one_loop_that_stalls_stops_the_feeding_until_it_goes_round_again(
 
     for name in WATCHDOG_PATIENCE:
         nursery.start_soon(loop, name)
-    nursery.start_soon(watchdog.run, fed, "WATCHDOG=1")
+    nursery.start_soon(watchdog.run, fed)
     await trio.sleep(10 * PERIOD_S)
     gaps = [b - a for a, b in zip(fed.times, fed.times[1:], strict=False)]
     assert set(gaps) == {PERIOD_S * WATCHDOG_FEED_SHARE}
@@ -67,7 +67,7 @@ async def test_one_loop_that_stalls_stops_the_feeding_until_it_goes_round_again(
 
 async def test_a_loop_that_nobody_asked_for_is_not_waited_for(autojump_clock, nursery):
     watchdog, fed = Watchdog(PERIOD_S), Fed()
-    nursery.start_soon(watchdog.run, fed, "WATCHDOG=1")
+    nursery.start_soon(watchdog.run, fed)
     await trio.sleep(10 * PERIOD_S - 1)
     assert watchdog.stalled(trio.current_time()) == []
     assert len(fed.times) == 10 / WATCHDOG_FEED_SHARE
@@ -76,7 +76,7 @@ async def test_a_loop_that_nobody_asked_for_is_not_waited_for(autojump_clock, nu
 async def test_where_nobody_watches_nothing_is_fed_and_no_loop_is_woken(autojump_clock):
     fed = Fed()
     with trio.fail_after(1):
-        await Watchdog().run(fed, "WATCHDOG=1")
+        await Watchdog().run(fed)
     assert fed.times == []
     assert Watchdog().loop("gossip").every_s == Loop().every_s == float("inf")
 
@@ -195,7 +195,7 @@ async def test_a_long_start_is_no_stall_and_a_stall_and_its_end_are_logged_once(
     names = ["gossip", "api", "cni", "docker"]
     assert {watchdog.loop(name).every_s for name in names} == {3.75}
     await trio.sleep(100)
-    nursery.start_soon(watchdog.run, fed, "WATCHDOG=1")
+    nursery.start_soon(watchdog.run, fed)
     await trio.sleep(40)
     for name in names:
         watchdog.loop(name).goes_round()
