@@ -53,9 +53,7 @@ class Confirmations:
             unasked = _excused(cluster)
             done = self._waiting.take_confirmed(unasked)
             for confirmer, keys in self._waiting.due(cluster.now(), cluster.alive(), unasked).items():
-                along = [
-                    News((grant_item(grant),)) for key in keys if (grant := self._book.grant(key)) is not None
-                ]
+                along = [News((grant_item(grant),)) for grant in map(self._book.grant, keys) if grant]
                 cluster.send(confirmer, [*along, Hold(tuple(keys))])
             if done:
                 self._changed.set()

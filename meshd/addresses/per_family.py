@@ -20,8 +20,7 @@ from meshd.state.addresses.singles import Allotted, number, place_of, singles_of
 
 WITHIN_TRIES = 16
 """How many free addresses ``allot_within`` tries to reserve, lowest first, before it gives up."""
-WITHIN_MAX = 1 << 16
-"""How many addresses of a range ``allot_within`` scans for free ones."""
+WITHIN_MAX = 1 << 16  # how many addresses of a range ``allot_within`` scans for free ones
 LEFT_OVER_TRIES = 8
 """If no index has both of its addresses free, how many partly used (split) indices are tried instead."""
 

@@ -4,6 +4,7 @@ state/addresses/blocks.py decides which blocks are granted. addresses/obtain.py 
 """
 
 from collections.abc import Callable
+from contextlib import suppress
 
 from meshd.addresses import split
 from meshd.addresses.obtain import unreachable, wait
@@ -25,9 +26,7 @@ from meshd.state.addresses.singles import SingleSpace, singles_of, space_of
 
 def fetch_ahead(cluster: Cluster, network: Item) -> None:
     """Fetch another block in the background if few addresses are left, so that an attach rarely waits."""
-    if is_local(network):
-        return
-    if any(map(_low(cluster), Layout.of(network).spaces)):
+    if not is_local(network) and any(map(_low(cluster), Layout.of(network).spaces)):
         cluster.background(fetch, cluster, network.id)
 
 
@@ -59,7 +58,7 @@ async def fetch(cluster: Cluster, network_id: NetworkId) -> None:
     item = cluster.store.get(Kind.NETWORK, network_id)
     if item is None or item.dead:
         return
-    away = {cluster.me, *unreachable(cluster, network_id)}
+    away, requests = {cluster.me, *unreachable(cluster, network_id)}, cluster.part(GrantRequests)
     with cluster.locks.fetching(network_id) as first:
         if not first:
             return
@@ -68,13 +67,9 @@ async def fetch(cluster: Cluster, network_id: NetworkId) -> None:
                 for holding in holdings(space, cluster.grants, cluster.usage):
                     if holding.owner in away or not holding.givable:
                         continue
-                    try:
-                        if await cluster.part(GrantRequests).block(
-                            holding.owner, network_id, space.size, near=space.start
-                        ):
+                    with suppress(Unavailable):
+                        if await requests.block(holding.owner, network_id, space.size, near=space.start):
                             return
-                    except Unavailable:
-                        continue
 
 
 async def transfer(cluster: Cluster, asker: HostId, ask: BlockAsk) -> list[Item]:

@@ -28,21 +28,24 @@ class Api:
     async def handle(self, request: Request) -> Response:
         """Handle one request. Raises MeshdError. Changes and denied requests go to the audit log."""
         started = trio.current_time()
-        route: Route | None = None
+        route, part = find_route(request.method, request.path)
+
+        def record(result: str, error: str = "") -> None:
+            if route.verb:
+                audit(self.log, request.peer, route.verb, object_of(request, route), started, result, error)
+            elif result == Forbidden.code:
+                audit(self.log, request.peer, request.method.lower(), request.path, started, result, error)
+
         try:
-            route, part = find_route(request.method, request.path)
             self._authorise(route, request)
-            response = await route.answer(Call(self.cluster, request, part), request)
+            response = await route.answer(Call(self.cluster, request, part))
         except MeshdError as error:
-            if (route is not None and route.verb) or isinstance(error, Forbidden):
-                self._audit(request, route, started, error.code, error.what)
+            record(error.code, error.what)
             raise
         except Exception:
-            if route is not None and route.verb:
-                self._audit(request, route, started, "failed", "")
+            record("failed")
             raise
-        if route.verb:
-            self._audit(request, route, started, "ok", "")
+        record("ok")
         return response
 
     def _authorise(self, route: Route, request: Request) -> None:
@@ -55,13 +58,6 @@ class Api:
         if route.needs_root and not self.access.may_change(peer):
             what = "see this: it is a secret" if route.method == "GET" else "change anything"
             raise Forbidden(f"uid {peer.uid} may look, but not {what}", "become root")
-
-    def _audit(self, request: Request, route: Route | None, started: float, result: str, error: str) -> None:
-        if route is not None and route.verb:
-            verb, what = route.verb, object_of(request, route)
-        else:
-            verb, what = request.method.lower(), request.path
-        audit(self.log, request.peer, verb, what, started, result, error)
 
 
 class _Named(msgspec.Struct):

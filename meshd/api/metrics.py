@@ -6,21 +6,22 @@ megabytes.
 
 import importlib
 from collections import Counter
-from collections.abc import Iterator, Mapping
-from typing import TYPE_CHECKING, Any
+from collections.abc import Iterator
+from typing import Any
+
+import trio
 
 from meshd import __version__
+from meshd.feature import Metric
 from meshd.features import FEATURES
 from meshd.hosts.expiry import Expiry
 from meshd.hosts.health import health
+from meshd.http.exchange import Response
 from meshd.networks import networks
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.eventlog import EventLog
 from meshd.runtime.tables import Tables
 from meshd.swim.members import State
-
-if TYPE_CHECKING:
-    from prometheus_client.core import Metric
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 KINDS = ("link", "addr", "route", "nexthop", "fdb", "neigh", "nft")
@@ -28,13 +29,16 @@ KINDS = ("link", "addr", "route", "nexthop", "fdb", "neigh", "nft")
 REFUSED = "refused "
 """The prefix of the keys in node.Node.counters that count refused messages. The rest is the reason."""
 
-Labels = str | tuple[str, ...]
-"""One label's name or value, or those of several labels."""
-
 
 def load() -> None:
     """Import the modules that ``render`` needs. This blocks, so call it in a thread."""
     importlib.import_module("prometheus_client")
+
+
+async def response(cluster: Cluster) -> Response:
+    """Answer a request for the metrics."""
+    await trio.to_thread.run_sync(load)  # the first import takes tens of milliseconds
+    return Response(body=render(cluster), content_type=CONTENT_TYPE)
 
 
 def render(cluster: Cluster) -> bytes:
@@ -52,86 +56,31 @@ class _Collector:
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
 
-    def collect(self) -> "Iterator[Metric]":
+    def collect(self) -> Iterator[Any]:
         """Yield every metric."""
         from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, InfoMetricFamily
 
-        cluster, events, gossip = self._cluster, self._cluster.part(EventLog), self._cluster.gossip
-        lag = cluster.lag
-        core, kernel = cluster.node.counters, cluster.reconciler.counts()
-        gauges = (
-            ("ready", "1 once the daemon has adopted the kernel's state and started gossip.", cluster.ready),
-            ("networks", "Number of networks, as listed by `meshctl network ls`.", networks.count(cluster)),
-            ("endpoints", "Number of endpoints on all hosts.", len(cluster.endpoints)),
-            ("local_endpoints", "Number of endpoints on this host.", len(cluster.attachments)),
-            ("health_findings", "Number of health warnings in `meshctl status`.", len(health(cluster))),
-            ("kernel_missing", "Number of kernel objects that should exist but do not.", kernel["missing"]),
-            ("kernel_stale", "Number of kernel objects that exist but should not.", kernel["stale"]),
-            ("kernel_drift", "1 if the kernel differs from the desired state.", any(kernel.values())),
-            (
-                "kernel_fights",
-                "Number of kernel objects that another program keeps changing.",
-                events.fights,
-            ),
-            ("loop_lag_seconds", "Delay of the event loop's latest wake-up.", lag.last_s),
-            (
-                "loop_lag_worst_seconds",
-                "Largest event loop delay in the last minute.",
-                lag.worst_s(cluster.now()),
-            ),
-            ("journal_bytes", "Size of the journal on disk.", cluster.disk.bytes),
-            (
-                "disagreement_seconds",
-                "Time since this host's records last matched a peer's. 0 if no peer is alive.",
-                disagreement(cluster),
-            ),
-            (
-                "ring_keys",
-                "Number of ring keys that this host accepts. Above 1 during a key rotation.",
-                len(cluster.node.sealer.keyring.keys),
-            ),
-        )
-        counters = (
-            ("datagrams_sent", "Gossip datagrams sent.", gossip.sent),
-            ("datagrams_received", "Gossip datagrams received.", gossip.received),
-            ("datagrams_send_errors", "Gossip datagrams that could not be sent.", gossip.send_errors),
-            ("syncs", "Full state syncs over TCP that this host requested.", core.get("syncs", 0)),
-            ("digest_repairs", "State repairs over UDP that this host started.", core.get("repairs", 0)),
-        )
-        states = Counter(str(member.state) for member in cluster.members.values())
-        members = {str(state): states[state] for state in State}
-        repairs = {**dict.fromkeys(KINDS, 0), **events.repairs}
-        refused = {key.removeprefix(REFUSED): core[key] for key in core if key.startswith(REFUSED)}
-
-        def labelled(form: Any, name: str, text: str, labels: Labels, values: Mapping[Any, float]) -> Any:
-            family = form(f"meshd_{name}", text, labels=_listed(labels))
-            for key in sorted(values):
-                family.add_metric(_listed(key), values[key])
-            return family
-
         yield InfoMetricFamily("meshd", "Version of the daemon.", {"version": __version__})
-        yield from (GaugeMetricFamily(f"meshd_{name}", text, float(value)) for name, text, value in gauges)
-        yield from (CounterMetricFamily(f"meshd_{name}", text, value) for name, text, value in counters)
-        yield labelled(GaugeMetricFamily, "members", "Number of hosts in each state.", "state", members)
-        text = "Kernel objects that meshd repaired after another program changed them."
-        yield labelled(CounterMetricFamily, "repairs", text, "kind", repairs)
-        yield labelled(CounterMetricFamily, "refused", "Gossip messages rejected.", "reason", refused)
-        text = "Unix time at which this host first saw each failed host as failed."
-        yield labelled(GaugeMetricFamily, "member_failed_since_seconds", text, "host", failed_since(cluster))
-        text = "1 for each active alarm. `meshctl doctor` explains them."
-        codes = {alarm.kind.code: 1 for alarm in cluster.alarms.active()}
-        yield labelled(GaugeMetricFamily, "alarm", text, "kind", codes)
-        text = "Number of this host's endpoints on each network."
-        yield labelled(GaugeMetricFamily, "network_endpoints", text, "network", endpoints_here(cluster))
-        for metric in (metric for feature in FEATURES for metric in feature.metrics):
+        for metric in (*METRICS, *(metric for feature in FEATURES for metric in feature.metrics)):
             form = CounterMetricFamily if metric.counter else GaugeMetricFamily
-            read: Any = metric.read(cluster)
+            family = form(f"meshd_{metric.name}", metric.description, labels=metric.labels)
+            read: Any = metric.read(self._cluster)
             values = read if metric.labels else {(): float(read)}
-            yield labelled(form, metric.name, metric.description, metric.labels, values)
+            for key in sorted(values):
+                family.add_metric([key] if isinstance(key, str) else key, values[key])
+            yield family
 
 
-def _listed(labels: Labels) -> list[str]:
-    return [labels] if isinstance(labels, str) else [*labels]
+def members_by_state(tables: Tables) -> dict[str, int]:
+    """Count the hosts in each state."""
+    states = Counter(member.state for member in tables.members.values())
+    return {str(state): states[state] for state in State}
+
+
+def refusals(cluster: Cluster) -> dict[str, int]:
+    """Count the rejected gossip messages by reason."""
+    counters = cluster.node.counters
+    return {key.removeprefix(REFUSED): counters[key] for key in counters if key.startswith(REFUSED)}
 
 
 def disagreement(cluster: Cluster) -> float:
@@ -156,3 +105,51 @@ def endpoints_here(tables: Tables) -> dict[str, int]:
         for id_, count in Counter(here).items()
         if id_ in tables.networks
     }
+
+
+METRICS = (
+    Metric("ready", "1 once the daemon has adopted the kernel's state and started gossip.",
+           lambda cluster: cluster.ready),
+    Metric("networks", "Number of networks, as listed by `meshctl network ls`.", networks.count),
+    Metric("endpoints", "Number of endpoints on all hosts.", lambda cluster: len(cluster.endpoints)),
+    Metric("local_endpoints", "Number of endpoints on this host.", lambda cluster: len(cluster.attachments)),
+    Metric("health_findings", "Number of health warnings in `meshctl status`.",
+           lambda cluster: len(health(cluster))),
+    Metric("kernel_missing", "Number of kernel objects that should exist but do not.",
+           lambda cluster: cluster.reconciler.counts()["missing"]),
+    Metric("kernel_stale", "Number of kernel objects that exist but should not.",
+           lambda cluster: cluster.reconciler.counts()["stale"]),
+    Metric("kernel_drift", "1 if the kernel differs from the desired state.",
+           lambda cluster: any(cluster.reconciler.counts().values())),
+    Metric("kernel_fights", "Number of kernel objects that another program keeps changing.",
+           lambda cluster: cluster.part(EventLog).fights),
+    Metric("loop_lag_seconds", "Delay of the event loop's latest wake-up.",
+           lambda cluster: cluster.lag.last_s),
+    Metric("loop_lag_worst_seconds", "Largest event loop delay in the last minute.",
+           lambda cluster: cluster.lag.worst_s(cluster.now())),
+    Metric("journal_bytes", "Size of the journal on disk.", lambda cluster: cluster.disk.bytes),
+    Metric("disagreement_seconds",
+           "Time since this host's records last matched a peer's. 0 if no peer is alive.", disagreement),
+    Metric("ring_keys", "Number of ring keys that this host accepts. Above 1 during a key rotation.",
+           lambda cluster: len(cluster.node.sealer.keyring.keys)),
+    Metric("datagrams_sent", "Gossip datagrams sent.", lambda cluster: cluster.gossip.sent, counter=True),
+    Metric("datagrams_received", "Gossip datagrams received.",
+           lambda cluster: cluster.gossip.received, counter=True),
+    Metric("datagrams_send_errors", "Gossip datagrams that could not be sent.",
+           lambda cluster: cluster.gossip.send_errors, counter=True),
+    Metric("syncs", "Full state syncs over TCP that this host requested.",
+           lambda cluster: cluster.node.counters.get("syncs", 0), counter=True),
+    Metric("digest_repairs", "State repairs over UDP that this host started.",
+           lambda cluster: cluster.node.counters.get("repairs", 0), counter=True),
+    Metric("members", "Number of hosts in each state.", members_by_state, ("state",)),
+    Metric("repairs", "Kernel objects that meshd repaired after another program changed them.",
+           lambda cluster: {**dict.fromkeys(KINDS, 0), **cluster.part(EventLog).repairs},
+           ("kind",), counter=True),
+    Metric("refused", "Gossip messages rejected.", refusals, ("reason",), counter=True),
+    Metric("member_failed_since_seconds",
+           "Unix time at which this host first saw each failed host as failed.", failed_since, ("host",)),
+    Metric("alarm", "1 for each active alarm. `meshctl doctor` explains them.",
+           lambda cluster: {alarm.kind.code: 1 for alarm in cluster.alarms.active()}, ("kind",)),
+    Metric("network_endpoints", "Number of this host's endpoints on each network.",
+           endpoints_here, ("network",)),
+)  # fmt: skip

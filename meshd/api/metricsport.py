@@ -2,8 +2,6 @@
 
 import socket
 
-import trio
-
 from meshd import seed
 from meshd.alarms import AlarmKind
 from meshd.api import metrics
@@ -26,12 +24,8 @@ async def serve(cluster: Cluster) -> None:
     try:
         listener = sockets.bind(Address(at.host, at.port), socket.SOCK_STREAM)
     except OSError as error:
-        cluster.alarms.report(
-            ALARM(
-                f"metrics are not served at {at.host} port {at.port}: {error.strerror}",
-                "set [metrics] listen",
-            )
-        )
+        summary = f"metrics are not served at {at.host} port {at.port}: {error.strerror}"
+        cluster.alarms.report(ALARM(summary, "set [metrics] listen"))
         return
 
     async def handle(request: Request) -> Response:
@@ -41,8 +35,7 @@ async def serve(cluster: Cluster) -> None:
             return Response(
                 200 if cluster.ready else 503, b"ready\n" if cluster.ready else b"not ready\n", "text/plain"
             )
-        await trio.to_thread.run_sync(metrics.load)
-        return Response(body=metrics.render(cluster), content_type=metrics.CONTENT_TYPE)
+        return await metrics.response(cluster)
 
     with listener:
         await Server(handle, lambda _: True, peer_of=lambda _: SOMEBODY, body_max_bytes=0).serve([listener])

@@ -3,14 +3,12 @@
 from collections.abc import Sequence
 
 import msgspec
-import trio
 
 from meshd.api import metrics
 from meshd.api.status import status
 from meshd.diagnose import doctor
 from meshd.diagnose.routes import diff
 from meshd.endpoints.views import EndpointFilter, endpoints
-from meshd.errors import MeshdError
 from meshd.hosts import queries, ringkeys
 from meshd.hosts.views import members
 from meshd.model import HostId
@@ -36,8 +34,7 @@ async def texts(cluster: Cluster) -> dict[str, str]:
     }
     found = {f"{name}.json": _pretty(msgspec.json.encode(value)) for name, value in documents.items()}
     found["endpoints.json"] = _pretty(await endpoints(cluster, here))
-    await trio.to_thread.run_sync(metrics.load)
-    found["metrics.txt"] = metrics.render(cluster).decode()
+    found["metrics.txt"] = (await metrics.response(cluster)).body.decode()
     found["firewall.txt"] = await cluster.reconciler.in_kernel_thread(cluster.kernel.ruleset)
     return {name: text[:TEXT_MAX_CHARS] for name, text in found.items()}
 
@@ -48,18 +45,9 @@ def _pretty(document: bytes) -> str:
 
 async def collect(cluster: Cluster, hosts: Sequence[HostId]) -> dict[str, dict[str, str]]:
     """Return the files of these hosts, by host name. A host that does not answer gets only an error.txt."""
-    found: dict[str, dict[str, str]] = {}
-
-    async def one(host: HostId) -> None:
-        try:
-            found[cluster.host_name(host)] = await queries.ask(cluster, host, "report", None, dict[str, str])
-        except MeshdError as error:
-            found[cluster.host_name(host)] = {"error.txt": f"{error.what}\n"}
-
-    async with trio.open_nursery() as nursery:
-        for host in hosts:
-            nursery.start_soon(one, host)
-    return found
+    answers, errors = await queries.ask_all(cluster, hosts, "report", None, dict[str, str])
+    answers |= {host: {"error.txt": f"{why}\n"} for host, why in errors.items()}
+    return {cluster.host_name(host): files for host, files in answers.items()}
 
 
 def hooks(cluster: Cluster) -> Hooks:

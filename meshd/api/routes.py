@@ -45,8 +45,7 @@ async def _get_health(call: Call) -> Annotated[Response, Content(ReadyShape, sta
 
 async def _get_metrics(call: Call) -> Annotated[Response, Content(str, "text/plain")]:
     """Get this host's metrics in Prometheus' text format."""
-    await trio.to_thread.run_sync(metrics.load)  # the first import takes tens of milliseconds
-    return Response(body=metrics.render(call.cluster), content_type=metrics.CONTENT_TYPE)
+    return await metrics.response(call.cluster)
 
 
 async def _get_openapi(call: Call) -> dict[str, Any]:
@@ -93,9 +92,8 @@ class _Lines:
 
 async def _get_report(call: Call) -> dict[str, dict[str, str]]:
     """Collect diagnostic files, by host name and file name. They contain no keys."""
-    return await report.collect(
-        call.cluster, call.cluster.alive() if call.switch("all") else [call.cluster.me]
-    )
+    hosts = call.cluster.alive() if call.switch("all") else [call.cluster.me]
+    return await report.collect(call.cluster, hosts)
 
 
 ROUTES: tuple[Route, ...] = (

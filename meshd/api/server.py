@@ -6,7 +6,6 @@ import socket
 from collections.abc import Sequence
 from pathlib import Path
 
-import structlog
 import trio
 
 from meshd.api.dispatch import Api
@@ -16,8 +15,6 @@ from meshd.http.server import Server
 from meshd.http.serving import ApiServer
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.watchdog import Loop
-
-log = structlog.get_logger("meshd.api")
 
 # The request size limit. It fits an attach that publishes PUBLISHED_PORTS_MAX ports, each on an IPv6 address.
 BODY_MAX_BYTES = 1 << 20

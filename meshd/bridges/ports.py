@@ -132,11 +132,11 @@ async def _check_may_join(cluster: Cluster, card: Nic, device: Nic) -> None:
     """Raise Conflict, BadRequest or Unavailable if the NIC cannot be added to the bridge now."""
     waiting = pending(cluster)
     if waiting is not None:
-        what = (
-            f"{waiting.port.name} in {waiting.bridge.name} is not confirmed yet, and will be rolled back in"
+        raise Conflict(
+            f"{waiting.port.name} in {waiting.bridge.name} is not confirmed yet, and will be rolled back in "
+            f"{max(0, waiting.left_s):.0f} s; nothing was changed",
+            "meshctl bridge confirm, or wait",
         )
-        what = f"{what} {max(0, waiting.left_s):.0f} s; nothing was changed"
-        raise Conflict(what, "meshctl bridge confirm, or wait")
     if using := await lan.users(cluster, card.name):
         what = (
             f"{card.name} cannot be a port of {device.name}: "
@@ -207,10 +207,8 @@ async def _port(cluster: Cluster, card: Nic, device: Nic, confirm_within_s: floa
 
     Raises Conflict if the NIC's configuration cannot be moved.
     """
-    had, before = (
-        await device_configuration(cluster, card.index),
-        await device_configuration(cluster, device.index),
-    )
+    had = await device_configuration(cluster, card.index)
+    before = await device_configuration(cluster, device.index)
     if not had.fits:
         raise Conflict(
             f"{card.name} has {had.count} addresses and routes, too many to move in one step; "
@@ -392,10 +390,8 @@ async def _take_out(
 
 async def expire(cluster: Cluster, bridge_id: bytes, port: BridgePort) -> None:
     """Wait for a port's deadline, then roll it back unless it was confirmed or removed."""
-    while True:
-        left_ms = port.deadline_ms - boottime_ms()  # unlike trio's clock, this advances during suspend
-        if left_ms <= 0:
-            break
+    # Unlike trio's clock, the time since boot advances during suspend.
+    while (left_ms := port.deadline_ms - boottime_ms()) > 0:  # noqa: ASYNC110
         await trio.sleep(min(left_ms / 1000, DEADLINE_STEP_S))
     await revert(cluster, bridge_id, port, "it was not confirmed in time")
 
@@ -451,12 +447,10 @@ async def recover(cluster: Cluster) -> None:
         cluster.alarms.report(_waits(waiting.bridge.name, port))
         cluster.background(expire, cluster, waiting.id, port)
         return
+    elif waiting.left_s <= 0:
+        why = "it was not confirmed in time"
     else:
-        why = (
-            "it was not confirmed in time"
-            if waiting.left_s <= 0
-            else "the daemon exited while the port was being added"
-        )
+        why = "the daemon exited while the port was being added"
     try:
         await go_back(cluster, waiting.id, port, why)
     except MeshdError:

@@ -23,15 +23,7 @@ from meshd.endpoints.adoption_alarms import ADOPTING, report_outcome, report_wai
 from meshd.endpoints.detach import detach, release
 from meshd.endpoints.records import item_of
 from meshd.endpoints.takeover import take_over
-from meshd.model import (
-    Endpoint,
-    EndpointId,
-    Item,
-    Kind,
-    Network,
-    Released,
-    text_id,
-)
+from meshd.model import Endpoint, EndpointId, Item, Kind, Network, Released, text_id
 from meshd.networks import networks
 from meshd.networks.adopted import adopt_networks
 from meshd.plan import names, recovered
@@ -135,7 +127,7 @@ async def _decide(cluster: Cluster, *, in_sync: bool) -> None:
             if not _lacks_subnet(network, each):
                 due.append(each)
         elif any(_has_ended(cluster.store.get(kind, each.network)) for kind in networks.KINDS):
-            cluster.part(Adoption).lost_state = True
+            adoption.lost_state = True
             del adoption.waiting[each.device]
     if due:
         await _release_ended(cluster)
@@ -207,11 +199,9 @@ def _candidates(cluster: Cluster) -> Iterator[tuple[str, Item]]:
 
 def _records(cluster: Cluster) -> dict[str, Item]:
     """Return the applicable record of each waiting endpoint, by device. A live record beats a tombstone."""
-    found: dict[str, Item] = {}
+    found, outdated = dict[str, Item](), cluster.part(Adoption).outdated
     for device, item in _candidates(cluster):
-        if cluster.part(Adoption).outdated.get(item.id) != item.version and (
-            device not in found or not item.dead
-        ):
+        if outdated.get(item.id) != item.version and (device not in found or not item.dead):
             found[device] = item
     return found
 

@@ -10,16 +10,13 @@ class Adoption:
     def __init__(self) -> None:
         self.waiting: dict[str, RunningEndpoint] = {}
         """Running endpoints that are not yet adopted or rejected, by device name."""
-        self.networks: dict[NetworkId, Network] = {}
-        """Networks as reconstructed from the kernel."""
+        self.networks: dict[NetworkId, Network] = {}  # networks as reconstructed from the kernel
         self.encrypted: set[NetworkId] = set()
         """The encrypted networks, recognised by a VXLAN device that sends through the WireGuard tunnel."""
-        self.knew_others = False
-        """Whether the kernel's state refers to other hosts."""
+        self.knew_others = False  # whether the kernel's state refers to other hosts
         self.written: list[bytes] = []
         """Ids of the adopted networks and endpoints, which may lack their original names."""
-        self.lost_state = False
-        """Whether this daemon has learnt that its state was incomplete."""
+        self.lost_state = False  # whether this daemon has learnt that its state was incomplete
         self.may_be_old = False
         """Whether the state on disk may be an old backup: run_dir had no second copy to check it against."""
         self.outdated: dict[EndpointId, Version] = {}

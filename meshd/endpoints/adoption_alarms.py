@@ -17,7 +17,6 @@ ADOPTING = AlarmKind("adopting", check="state", stops_allocation=True)
 ADOPTED = AlarmKind("adopted", check="state")
 KEPT = AlarmKind("unknown-networks", check="state")
 CUT_OFF = AlarmKind("cut-off", check="state")
-"""The alarms that this module raises."""
 NAMED_MAX = 4
 
 
@@ -34,26 +33,14 @@ def report_outcome(cluster: Cluster) -> None:
         said.append(f"networks {named} ({networks.NAME_AGAIN})")
     if named := _nameless(cluster, cluster.endpoints):
         said.append(f"endpoints {named} (a container gets its name back when it is restarted)")
-    if said:
-        cluster.alarms.report(
-            ADOPTED(
-                "records were lost and have been rebuilt from the kernel's state, without names: "
-                f"{'; '.join(said)}"
-            )
-        )
-    else:
-        cluster.alarms.clear(ADOPTED)
-    if cluster.kept:
-        cluster.alarms.report(
-            KEPT(
-                "containers run on networks or subnets that no host has a record of "
-                f"({text_first(sorted(cluster.kept), NAMED_MAX, text_id)}); their traffic is not interrupted",
-                "start a host that knows these networks, or stop the containers and then recreate the "
-                "networks",
-            )
-        )
-    else:
-        cluster.alarms.clear(KEPT)
+    rebuilt = "records were lost and have been rebuilt from the kernel's state, without names"
+    cluster.alarms.update(ADOPTED, ADOPTED(f"{rebuilt}: {'; '.join(said)}") if said else None)
+    kept = KEPT(
+        "containers run on networks or subnets that no host has a record of "
+        f"({text_first(sorted(cluster.kept), NAMED_MAX, text_id)}); their traffic is not interrupted",
+        "start a host that knows these networks, or stop the containers and then recreate the networks",
+    )
+    cluster.alarms.update(KEPT, kept if cluster.kept else None)
 
 
 def _nameless(cluster: Cluster, records: Mapping[bytes, Network | Endpoint]) -> str:

@@ -27,16 +27,7 @@ from meshd.endpoints.records import first_item, fresh_endpoint_id, has_device, i
 from meshd.endpoints.request import Attached, CheckedRequest
 from meshd.errors import BadRequest, Conflict, InUse, KernelError, MeshdError
 from meshd.kernel.devices.links import PeerSpec
-from meshd.model import (
-    Attachment,
-    Endpoint,
-    EndpointId,
-    Item,
-    Kind,
-    Network,
-    text_id,
-    text_mac,
-)
+from meshd.model import Attachment, Endpoint, EndpointId, Item, Kind, Network, text_id, text_mac
 from meshd.networks import encryption, networks
 from meshd.networks.removal import keep_if_in_use
 from meshd.plan import lanroutes, names

@@ -30,7 +30,6 @@ from meshd.state.store import Change
 
 def _hooks(cluster: Cluster) -> Hooks:
     reach, abandoned, orphans = Propagation(cluster), Abandoned(cluster), Orphans()
-
     adoption, voided = Adoption(), Voided(cluster)
 
     def alarm_raised(alarm: Alarm) -> None:

@@ -20,9 +20,9 @@ from meshd.addresses.obtain import Recipient
 from meshd.endpoints import inherited, lan
 from meshd.endpoints.adoption import Adoption
 from meshd.endpoints.detach import release
-from meshd.endpoints.records import following, fresh_endpoint_id, item_of
+from meshd.endpoints.records import first_item, following, fresh_endpoint_id, item_of
 from meshd.errors import MeshdError
-from meshd.model import HOST_NETNS, Attachment, Endpoint, EndpointId, Item, Kind, NetworkId, Version
+from meshd.model import HOST_NETNS, Attachment, Endpoint, EndpointId, Item, Kind, NetworkId
 from meshd.networks import encryption, networks
 from meshd.plan import names
 from meshd.plan.host.parents import Parent
@@ -178,10 +178,9 @@ async def _write(
         peer_if=name,
         parent=parent.name if parent else "",
     )
-    version = Version(now, 0, cluster.me)
-    told = Item(Kind.ENDPOINT, id_, version, endpoint, origin=cluster.me, seq=cluster.next_seq())
+    item = first_item(cluster, id_, endpoint, local=False)
     try:
-        await cluster.commit([told, Item(Kind.ATTACHMENT, id_, version, attachment)])
+        await cluster.commit([item, Item(Kind.ATTACHMENT, id_, item.version, attachment)])
     except BaseException:
         if id_ not in cluster.endpoints:
             cluster.usage.unreserve(id_)

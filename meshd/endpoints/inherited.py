@@ -4,10 +4,13 @@ Such an endpoint has its parent's MAC, which an operator or a bond's failover ma
 and l3s its record also names the parent's addresses, through which other hosts route to it."""
 
 from collections.abc import Iterable
+from contextlib import suppress
+from functools import partial
 
 import msgspec
 
-from meshd.endpoints.records import following, own_item
+from meshd.endpoints import amend
+from meshd.errors import NotFound
 from meshd.model import Endpoint, EndpointId, Network
 from meshd.plan.host.parents import Parent
 from meshd.runtime.cluster import Cluster
@@ -54,9 +57,5 @@ async def refresh(cluster: Cluster, endpoint_ids: Iterable[EndpointId]) -> None:
             parents[name] = await cluster.reconciler.in_kernel_thread(cluster.kernel.lan.parent, name)
         if parents[name].missing or attachment.parent_index not in (0, parents[name].index):
             continue  # the device was deleted with its parent
-        async with cluster.locks.plugging(id_):
-            item = own_item(cluster, id_)
-            if item is not None and isinstance(item.body, Endpoint):
-                current = applied(item.body, network, parents[name])
-                if current != item.body:
-                    await cluster.commit([following(cluster, item, current)])
+        with suppress(NotFound):  # the endpoint was detached meanwhile
+            await amend.update(cluster, id_, partial(applied, network=network, parent=parents[name]))

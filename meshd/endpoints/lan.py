@@ -7,10 +7,9 @@ sub-interface is deleted with its last user.
 """
 
 import ipaddress
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence, Set
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence, Set
 from contextlib import asynccontextmanager
 from functools import partial
-from types import MappingProxyType
 from typing import TypeVar
 
 import msgspec
@@ -42,7 +41,6 @@ PROBE_POLL_S = 0.05  # how often to check for a reply
 # 4862, 5.4.2).
 SOLICITS_WAIT_S = 3.0
 STRANGERS_MAX = 8  # an attach gives up after finding this many addresses in use on the LAN
-NOBODY: Mapping[EndpointId, str] = MappingProxyType({})
 # How long to wait for a conflicting device to disappear: the devices of a deleted namespace linger while the
 # kernel dismantles it.
 LEAVING_WAIT_S = 1.0
@@ -105,7 +103,7 @@ async def _parent(cluster: Cluster, network: Item) -> Parent:
     try:
         if vlan is not None:
             parent = await _read(cluster, parent.name)
-        lost = cluster.reconciler.orphans()
+        lost = cluster.reconciler.orphans().keys()
         using = await _users(cluster, parent.name, but=lost)
         others = [
             OtherNetwork(o.name, o.driver, mode_of(o)) for user, o in using.items() if user != network.id
@@ -113,7 +111,7 @@ async def _parent(cluster: Cluster, network: Item) -> Parent:
         try:
             parents.check(ParentRequest(facts, parent, others, network.id in using))
         except Conflict as error:  # the conflicting endpoints may belong to dead containers
-            there = cluster.attachments.on(parent.name) - lost.keys()
+            there = cluster.attachments.on(parent.name) - lost
             raise InUse(error.what, error.hint, there) from None
     except BaseException:
         if vlan is not None:
@@ -198,9 +196,7 @@ async def users(cluster: Cluster, parent: str) -> list[str]:
     return sorted(network.name for network in (await _users(cluster, parent)).values())
 
 
-async def _users(
-    cluster: Cluster, parent: str, but: Mapping[EndpointId, str] = NOBODY
-) -> dict[bytes, Network]:
+async def _users(cluster: Cluster, parent: str, but: Set[EndpointId] = frozenset()) -> dict[bytes, Network]:
     """Return the networks that have local endpoints on a parent, ignoring the endpoints in ``but``."""
     noted, unnoted = cluster.attachments.on(parent), cluster.attachments.on("")
     found: dict[bytes, Network] = {}
@@ -282,9 +278,9 @@ async def _strangers(cluster: Cluster, parent: Parent, ips: Sequence[bytes]) -> 
             await kernel(lan.forget, parent.index, ips)
 
 
-def _any(here: Set[EndpointId], there: Set[EndpointId], but: Mapping[EndpointId, str]) -> bool:
+def _any(here: Set[EndpointId], there: Set[EndpointId], but: Set[EndpointId]) -> bool:
     """Return whether two sets share an endpoint that is not in ``but``."""
-    return bool((here & there) - but.keys()) if but else not here.isdisjoint(there)
+    return bool((here & there) - but) if but else not here.isdisjoint(there)
 
 
 async def _named_or_default(cluster: Cluster, network: Network) -> str:
@@ -370,19 +366,13 @@ async def sweep(cluster: Cluster) -> None:
         try:
             found = await cluster.reconciler.in_kernel_thread(cluster.kernel.lan.vlans, cluster.mark)
             for name in found:
-                if (
-                    cluster.locks.parents[name]
-                    or cluster.part(Adoption).waits_on(name)
-                    or await _users(cluster, name)
-                ):
+                wanted = cluster.locks.parents[name] or cluster.part(Adoption).waits_on(name)
+                if wanted or await _users(cluster, name):
                     continue
                 device = await _read(cluster, name)
                 addresses = map(ipaddress.ip_interface, device.addresses)
-                if (
-                    device.missing
-                    or device.master
-                    or any(a.version == 4 or not a.is_link_local for a in addresses)
-                ):
+                addressed = any(each.version == 4 or not each.is_link_local for each in addresses)
+                if device.missing or device.master or addressed:
                     continue
                 kernel, dependent = cluster.reconciler.in_kernel_thread, cluster.kernel.lan.dependent
                 if upper := await _lasting(partial(kernel, dependent, device.index)):

@@ -4,7 +4,7 @@ They are reported to the operator, and released once their namespace is gone too
 recreates its device.
 """
 
-from collections.abc import Iterable
+from collections.abc import Mapping
 from pathlib import Path
 
 import structlog
@@ -42,11 +42,11 @@ class Orphans:
             log.warning("endpoint-stale", **told, why=lost[id_])
             cluster.events.publish("endpoint-stale", **told, why=lost[id_])
         self._told = set(lost)
-        return PARENT_GONE(_said(cluster, lost, lost.values())) if lost else None
+        return PARENT_GONE(_said(cluster, lost)) if lost else None
 
 
-def _said(cluster: Cluster, lost: Iterable[EndpointId], why: Iterable[str]) -> str:
-    told = [f"{cluster.endpoints[id_].name}: {reason}" for id_, reason in zip(lost, why, strict=True)]
+def _said(cluster: Cluster, lost: Mapping[EndpointId, str]) -> str:
+    told = [f"{cluster.endpoints[id_].name}: {reason}" for id_, reason in lost.items()]
     more = [f"and {len(told) - NAMED_MAX} more endpoints"] if len(told) > NAMED_MAX else []
     return "; ".join([*told[:NAMED_MAX], *more])
 

@@ -72,10 +72,9 @@ async def renew_device(cluster: Cluster, found: Attached) -> Attached:
             raise Conflict(f"endpoint {endpoint.name} was detached in the meantime")
         current = cluster.endpoints[id_]
         endpoint = inherited.applied(current, networks.facts(network), where.parent)
-        changes: list[tuple[Item, Body]] = [
-            (before, attachment),
-            *([(item, endpoint)] if endpoint != current else []),
-        ]
+        changes: list[tuple[Item, Body]] = [(before, attachment)]
+        if endpoint != current:
+            changes.append((item, endpoint))
         found = found._replace(endpoint=endpoint, attachment=attachment, warnings=where.warnings)
         await lan.create(cluster, found, where, lambda: [following(cluster, *change) for change in changes])
     await cluster.reconciler.settled()

@@ -34,8 +34,7 @@ IFNAMES_TAKEN = (".", "..", "lo", "all", "default")
 """Names that the kernel rejects, or that already exist in every namespace or in /proc/sys/net/ipv4/conf."""
 NETNS_PATH_MAX = 4096
 NetnsPath = Annotated[
-    str,
-    msgspec.Meta(max_length=NETNS_PATH_MAX, pattern=r"^(/[^\0]*)?\Z", description="an absolute path"),
+    str, msgspec.Meta(max_length=NETNS_PATH_MAX, pattern=r"^(/[^\0]*)?\Z", description="an absolute path")
 ]
 Text = Annotated[str, msgspec.Meta(max_length=255)]
 _MAC = re.compile(r"[0-9A-Fa-f]{2}(:[0-9A-Fa-f]{2}){5}")

@@ -5,12 +5,7 @@ This happens if the host lost its latest floor, as with a restored backup, and r
 
 import msgspec
 
-from meshd.model import (
-    Endpoint,
-    EndpointId,
-    Item,
-    Kind,
-)
+from meshd.model import Endpoint, EndpointId, Item, Kind
 from meshd.runtime.cluster import Cluster
 from meshd.state.store import Change
 

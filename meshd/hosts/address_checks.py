@@ -103,8 +103,7 @@ class Translated:
 
     def look(self, others: Collection[Member], heard: Mapping[HostId, Address], now: float) -> Alarm | None:
         """Return an alarm about hosts behind NAT. ``heard`` has the source of each host's last datagram."""
-        addresses = {member.id: member.facts.address for member in others}
-        names = {member.id: member.facts.name for member in others}
+        facts = {member.id: member.facts for member in others}
         found = [
             (member.id, member.facts.address, heard[member.id].packed)
             for member in others
@@ -113,9 +112,9 @@ class Translated:
         self._looked = now
         lasting = self._astray.look([each for each in found if each[1] != each[2]], now)
         moved = [
-            f"{names[id_]} advertises {text_ip(ip)}, but its packets come from {text_ip(source)}"
+            f"{facts[id_].name} advertises {text_ip(ip)}, but its packets come from {text_ip(source)}"
             for id_, ip, source in lasting
-            if addresses.get(id_) == ip
+            if id_ in facts and facts[id_].address == ip
         ]
         if not moved:
             return None

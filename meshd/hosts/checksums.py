@@ -37,13 +37,11 @@ OFFLOAD_HOSTS_NAMED = 4  # hosts listed in one line of `status`
 
 Outcome = Literal["right", "wrong", "untested"]
 ALARM = AlarmKind("checksum-offload", check="checksums")
-FAMILIES = {4: "IPv4", 16: "IPv6"}
-"""Family names, by address length in bytes."""
+FAMILIES = {4: "IPv4", 16: "IPv6"}  # family names, by address length in bytes
 SO_NO_CHECK = 11  # asm-generic/socket.h
 _PAYLOAD = b"meshd: are checksums right?"
 
-Way = tuple[HostId, int]
-"""A host and the address family to test."""
+Way = tuple[HostId, int]  # a host and the address family to test
 
 
 class Offload:
@@ -93,11 +91,8 @@ class Offload:
 
     def _hosts(self, outcome: str, name: Callable[[HostId], str]) -> list[str]:
         """Name the hosts with this outcome, adding the family if a host's two families differ."""
-        outcomes: dict[HostId, set[Outcome]] = {}
-        for (host, _), found in self._found.items():
-            outcomes.setdefault(host, set()).add(found)
         ways = [way for way, found in self._found.items() if found == outcome]
-        several = {host for host, found in outcomes.items() if len(found) > 1}
+        several = {host for (host, _), found in self._found.items() if found != outcome}
         return sorted({name(h) + (f" ({FAMILIES[family]})" if h in several else "") for h, family in ways})
 
 

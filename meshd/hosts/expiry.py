@@ -2,10 +2,7 @@
 
 import structlog
 
-from meshd.model import (
-    HostId,
-    text_id,
-)
+from meshd.model import HostId, text_id
 from meshd.plan.expiry import aged, failed_since
 from meshd.runtime.cluster import Cluster
 from meshd.swim.members import State

@@ -28,9 +28,7 @@ def problems(cluster: Cluster) -> list[Alarm]:
     found = [*cluster.alarms.active(), *map(MISMATCH, cluster.part(MtuWatch).lines())]
     found += encryption.health(cluster)
     if cluster.forwarding is not None:
-        networks = cluster.networks
-        used = cluster.endpoints.networks_of(cluster.me) | cluster.served.published()
-        here = [networks[id_] for id_ in used if id_ in networks]
+        here = [cluster.networks[id_] for id_ in cluster.networks_in_use() if id_ in cluster.networks]
         found += advice(cluster.forwarding, *(desired.outward(here, version) for version in (4, 6)))
     if trouble := cluster.gossip.trouble():
         found.append(UNSENT(trouble))
@@ -72,13 +70,8 @@ async def update_status_line(cluster: Cluster) -> None:
 def check_disk(cluster: Cluster) -> None:
     """Raise or clear the disk alarm. While the disk is failing, make the writer retry."""
     if trouble := cluster.disk.trouble:
-        where = cluster.settings.host.state_dir
-        cluster.alarms.report(
-            DISK(
-                f"the state cannot be written to {where}: {trouble}",
-                "until it is writable, nothing new can be created on this host",
-            )
-        )
+        summary = f"the state cannot be written to {cluster.settings.host.state_dir}: {trouble}"
+        cluster.alarms.report(DISK(summary, "until it is writable, nothing new can be created on this host"))
         cluster.disk.recheck()
     else:
         cluster.alarms.clear(DISK)

@@ -11,9 +11,9 @@ import msgspec
 import structlog
 import trio
 
-from meshd.errors import BadRequest, Conflict, MeshdError, NotFound, Unavailable
+from meshd.errors import BadRequest, Conflict, NotFound, Unavailable
 from meshd.hosts import queries
-from meshd.model import HostId, Item, Kind, text_first, text_id
+from meshd.model import Item, Kind, text_first, text_id
 from meshd.node import JoinAsked
 from meshd.node.gate import NotCurrent, amended, invitation, token_id
 from meshd.runtime.cluster import Cluster
@@ -151,22 +151,10 @@ def _shared_id(cluster: Cluster) -> str:
 
 async def _ask_all(cluster: Cluster, name: str, question: object) -> tuple[list[ListedToken], list[str]]:
     """Query all live hosts. Return the tokens in their answers, and the members that did not answer."""
-    found: list[ListedToken] = []
-    gone = cluster.gone()
-    unanswered = [
-        host for host, each in cluster.members.items() if each.state == State.FAILED and host not in gone
-    ]
-
-    async def ask(host: HostId) -> None:
-        try:
-            found.extend(await queries.ask(cluster, host, name, question, list[ListedToken]))
-        except MeshdError:
-            unanswered.append(host)
-
-    async with trio.open_nursery() as nursery:
-        for host in cluster.alive():
-            nursery.start_soon(ask, host)
-    return found, sorted(map(cluster.host_name, unanswered))
+    failed = {host for host, each in cluster.members.items() if each.state == State.FAILED} - cluster.gone()
+    answers, errors = await queries.ask_all(cluster, cluster.alive(), name, question, list[ListedToken])
+    found = [token for tokens in answers.values() for token in tokens]
+    return found, sorted(map(cluster.host_name, [*failed, *errors]))
 
 
 def _shown(cluster: Cluster, item: Item) -> ListedToken:

@@ -320,9 +320,8 @@ async def _lacking(cluster: Cluster, hosts: Iterable[HostId], grants: Sequence[b
     for some in range(0, len(grants), GRANTS_ASKED):
         found = map(cluster.grants.grant, grants[some : some + GRANTS_ASKED])
         asked = [grant_item(grant) for grant in found if grant is not None]
-        if silent := await cluster.part(GrantRequests).held_by(
-            dict.fromkeys(hosts, asked), BLOCK_ASK_TIMEOUT_S
-        ):
+        silent = await cluster.part(GrantRequests).held_by(dict.fromkeys(hosts, asked), BLOCK_ASK_TIMEOUT_S)
+        if silent:
             return {*silent}
     return set()
 

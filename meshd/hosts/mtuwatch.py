@@ -39,13 +39,9 @@ class MtuWatch:
 
     def lines(self) -> list[str]:
         """Return a line for each mismatch, at most a handful."""
-        lines = list(self._found)
-        more = len(lines) - MTU_HOSTS_NAMED
-        return (
-            lines
-            if more <= 0
-            else [*lines[:MTU_HOSTS_NAMED], f"the MTU of {more} more paths is also too small"]
-        )
+        more = len(self._found) - MTU_HOSTS_NAMED
+        rest = [f"the MTU of {more} more paths is also too small"] if more > 0 else []
+        return [*self._found][:MTU_HOSTS_NAMED] + rest
 
 
 def _fields(found: Mismatch) -> dict[str, object]:

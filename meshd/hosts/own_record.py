@@ -4,12 +4,7 @@ import msgspec
 
 from meshd.alarms import AlarmKind
 from meshd.errors import Unavailable
-from meshd.model import (
-    HostFacts,
-    Item,
-    Kind,
-    Version,
-)
+from meshd.model import HostFacts, Item, Kind, Version
 from meshd.runtime.cluster import Cluster
 from meshd.swim.own import CLONE_QUIET_S
 

@@ -179,13 +179,9 @@ class OwnAddress:
         if underlay.up:
             cluster.alarms.clear(ALARM)
         else:
-            cluster.alarms.report(
-                ALARM(
-                    f"peers cannot reach this host: {underlay.device} is down or has no carrier",
-                    "check the cable, or run",
-                    remedy=shell.command("ip", "link", "set", underlay.device, "up"),
-                )
-            )
+            summary = f"peers cannot reach this host: {underlay.device} is down or has no carrier"
+            set_up = shell.command("ip", "link", "set", underlay.device, "up")
+            cluster.alarms.report(ALARM(summary, "check the cable, or run", remedy=set_up))
 
     def _two_networks(self, underlay: Underlay) -> Alarm | None:
         """Return an alarm if a peer is on a subnet in which this host has another address.

@@ -5,7 +5,6 @@ from collections.abc import Sequence
 import msgspec
 import trio
 
-from meshd.errors import MeshdError
 from meshd.hosts import queries
 from meshd.model import HostId, text_id
 from meshd.monitor.prober import Prober, transport
@@ -66,22 +65,12 @@ async def measured(cluster: Cluster, _: bytes) -> dict[str, Measured]:
 
 async def between(cluster: Cluster, hosts: Sequence[HostId]) -> Paths:
     """Ask all of ``hosts`` for their paths to the others."""
-    told: dict[HostId, dict[str, Measured]] = {}
-
-    async def ask(host: HostId) -> None:
-        try:
-            told[host] = await queries.ask(cluster, host, "paths", None, dict[str, Measured])
-        except MeshdError:
-            told[host] = {}
-
-    async with trio.open_nursery() as nursery:
-        for host in hosts:
-            nursery.start_soon(ask, host)
+    told, _ = await queries.ask_all(cluster, hosts, "paths", None, dict[str, Measured])
     ids = [*map(text_id, hosts)]
     rows, flaws = [], []
     broken: list[BrokenPath] = []
     for host, start in zip(hosts, ids, strict=True):
-        known = [told[host].get(to) for to in ids]
+        known = [told.get(host, {}).get(to) for to in ids]
         rows.append([None if each is None else each.rtt_ms for each in known])
         for to, path in zip(ids, known, strict=True):
             if path is not None and (path.degraded or path.mtu < path.tried):

@@ -4,6 +4,7 @@ Except for `token revoke` and `endpoint drain`, queries change nothing. They use
 members, so any user who may read one host's API can read every host's.
 """
 
+from collections.abc import Iterable
 from typing import TypeVar
 
 import msgspec
@@ -69,3 +70,22 @@ async def ask(cluster: Cluster, host: HostId, name: str, question: object, shape
         return msgspec.json.decode(b"".join(reply.body for reply in replies), type=shape)
     except msgspec.DecodeError as error:
         raise Unavailable(f"host {called} sent a reply that this host cannot decode: {error}") from None
+
+
+async def ask_all(
+    cluster: Cluster, hosts: Iterable[HostId], name: str, question: object, shape: type[T]
+) -> tuple[dict[HostId, T], dict[HostId, str]]:
+    """Query hosts concurrently. Return the answers, and the reason for each missing one."""
+    answers: dict[HostId, T] = {}
+    errors: dict[HostId, str] = {}
+
+    async def ask_one(host: HostId) -> None:
+        try:
+            answers[host] = await ask(cluster, host, name, question, shape)
+        except MeshdError as error:
+            errors[host] = error.what
+
+    async with trio.open_nursery() as nursery:
+        for host in hosts:
+            nursery.start_soon(ask_one, host)
+    return answers, errors

@@ -114,18 +114,9 @@ async def reload(cluster: Cluster) -> Reloaded:
     cluster.use(settings)
     cluster.part(Expiry).check()
     cluster.part(OwnAddress).changed()
-    if restart:
-        text = ", ".join(
-            f"{c.key} ({_text(c.before)} now, {_text(c.after)} after the restart)" for c in restart
-        )
-        cluster.alarms.report(
-            RESTART(
-                f"{source} has settings that need a restart of meshd: {text}",
-                remedy="systemctl restart meshd",
-            )
-        )
-    else:
-        cluster.alarms.clear(RESTART)
+    text = ", ".join(f"{c.key} ({_text(c.before)} now, {_text(c.after)} after the restart)" for c in restart)
+    summary = f"{source} has settings that need a restart of meshd: {text}"
+    cluster.alarms.update(RESTART, RESTART(summary, remedy="systemctl restart meshd") if restart else None)
     used, later = {each.key: each.after for each in changed}, [each.key for each in restart]
     log.info("reloaded", config=str(source), changed=used, restart_needed=later, notes=notes)
     if changed:

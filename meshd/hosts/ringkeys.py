@@ -71,8 +71,7 @@ def listed(cluster: Cluster) -> list[ListedKey]:
     ring, sealer = cluster.node.sealer.keyring, cluster.node.sealer
     alive = [host for host in cluster.alive() if host != cluster.me]
     used = Counter([ring.primary.id, *(sealer.ring_key_of(host) for host in alive)])
-    current = cluster.node.ring.key
-    states = {ring.primary.id: "primary", current.id: "installed"} | {ring.primary.id: "primary"}
+    states = {cluster.node.ring.key.id: "installed", ring.primary.id: "primary"}  # usually the same key
     return [ListedKey(f"{key.id:04x}", states.get(key.id, "retired"), used[key.id]) for key in ring.keys]
 
 

@@ -8,7 +8,6 @@ import socket
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from ipaddress import ip_address
 
-import structlog
 import trio
 
 from meshd.alarms import Alarm, AlarmKind
@@ -17,11 +16,8 @@ from meshd.model import Address, text_first
 from meshd.runtime.cluster import Cluster
 from meshd.seed import Seed, parse
 
-log = structlog.get_logger()
-
 ALARM = AlarmKind("seeds", check="peers")
 UNANSWERED = AlarmKind("unanswered-seeds", check="peers")
-"""Kinds of alarms."""
 FIRST_S = 3.0  # how long start-up waits for seed names to resolve; a LAN resolver takes milliseconds
 LOOKUP_S = 20.0  # timeout for resolving the names; glibc tries two name servers twice, 5 s each
 AGAIN_S = 10.0  # interval for resolving the names again while no other host is alive
@@ -87,14 +83,10 @@ class Seeds:
 
     def elsewhere(self, own: Address) -> list[str]:
         """List the seeds that are not this host."""
-        others = [
-            (seed, found)
-            for seed, found in self._found.items()
-            if any(address.host != own.host for address in found)
-        ]
         return [
             str(found[0]) if seed.family else f"{seed.host} ({', '.join(each.host for each in found)})"
-            for seed, found in others
+            for seed, found in self._found.items()
+            if any(address.host != own.host for address in found)
         ]
 
     async def look(self, at_most_s: float = LOOKUP_S) -> None:

@@ -10,6 +10,7 @@ import secrets
 import socket
 import stat
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
@@ -93,11 +94,9 @@ def _make(run_dir: Path) -> None:
 def remove(path: str, sock: socket.socket) -> None:
     """Close a listening socket and unlink its path, unless another process now listens there."""
     sock.close()
-    try:
+    with suppress(FileNotFoundError):
         if stat.S_ISSOCK(Path(path).lstat().st_mode) and not _answers(path):
             Path(path).unlink()
-    except FileNotFoundError:
-        pass
 
 
 def _check_free(path: str) -> None:

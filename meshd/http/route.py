@@ -112,14 +112,14 @@ class Route(NamedTuple):
         """The handler's request and response types."""
         return _contract(self.handler)
 
-    async def answer(self, call: Call, request: Request) -> Response:
-        """Validate a request, run the handler with ``call``, and encode its result. Raises MeshdError."""
-        self._check_query(request.query)
+    async def answer(self, call: Call) -> Response:
+        """Validate the request, run the handler, and encode its result. Raises MeshdError."""
+        self._check_query(call.request.query)
         body, optional, _ = self.contract
-        if body is None or (optional and not request.body):
+        if body is None or (optional and not call.request.body):
             result = await self.handler(call)
         else:
-            result = await self.handler(call, decode(request.body, body))
+            result = await self.handler(call, decode(call.request.body, body))
         if isinstance(result, Made):
             return json_response(result.value, 201 if result.new else 200)
         return result if isinstance(result, Response) else json_response(result)

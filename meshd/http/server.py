@@ -7,7 +7,7 @@ import errno
 import socket
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import Any
 
 import h11
@@ -235,8 +235,5 @@ class Server:
 
 def _turn_away(sock: socket.socket, answer: bytes) -> None:
     """Send ``answer`` without blocking, and close the socket."""
-    with sock:
-        try:
-            sock.send(answer)
-        except OSError:
-            return
+    with sock, suppress(OSError):
+        sock.send(answer)

@@ -93,10 +93,8 @@ async def give_name(cluster: Cluster, request: NetworkRequest) -> Item | None:
 
 def _named(cluster: Cluster, item: Item, request: NetworkRequest) -> Item:
     """Build an adopted network's next record. Fields that the kernel does not store come from the request."""
-    there, others = (
-        networks.facts(item),
-        Claims(each for each in cluster.claims.items() if each[0] != item.id),
-    )
+    there = networks.facts(item)
+    others = Claims(each for each in cluster.claims.items() if each[0] != item.id)
     planned = plan_network(
         request, item.id, creator=cluster.me, created_ms=0, networks=others, hosts=cluster.hosts,
         pools=cluster.settings.pools, secret=cluster.secret,

@@ -39,7 +39,7 @@ def trouble(cluster: Cluster, network: Network) -> KernelError | None:
 
 def in_use(cluster: Cluster) -> bool:
     """Return whether this host has an endpoint or a published service on an encrypted network."""
-    here = map(cluster.networks.get, cluster.endpoints.networks_of(cluster.me) | cluster.served.published())
+    here = map(cluster.networks.get, cluster.networks_in_use())
     return any(network is not None and is_encrypted(network) for network in here)
 
 
@@ -74,10 +74,8 @@ def _outages(cluster: Cluster) -> list[Alarm]:
     error = cluster.reconciler.tunnel_trouble()
     if error is not None:
         return [TUNNEL_DOWN(f"encrypted networks reach no other host: {error.what}", error.hint)]
-    silent, alive = (
-        cluster.reconciler.tunnel_unanswered(),
-        cluster.alive() if cluster.settings.gossip.advertise else (),
-    )
+    silent = cluster.reconciler.tunnel_unanswered()
+    alive = cluster.alive() if cluster.settings.gossip.advertise else ()
     found = [
         cluster.host_name(id_)
         for id_ in alive

@@ -5,17 +5,7 @@ import functools
 import msgspec
 
 from meshd.errors import BadRequest, Conflict, NotFound, Unavailable
-from meshd.model import (
-    ID_BYTES,
-    HostId,
-    Item,
-    Kind,
-    Network,
-    NetworkId,
-    Version,
-    text_first,
-    text_id,
-)
+from meshd.model import ID_BYTES, HostId, Item, Kind, Network, NetworkId, Version, text_first, text_id
 from meshd.networks import encryption, vxlans
 from meshd.plan import desired, recovered
 from meshd.plan.host.parents import missing_feature
@@ -30,13 +20,7 @@ from meshd.state.addresses.layout import NETWORKS_KEPT, Layout
 from meshd.state.networks.claims import Claims
 from meshd.state.networks.encrypted import OPTION
 from meshd.state.networks.lan import LAN_DRIVERS, NAME_MAX_BYTES
-from meshd.state.networks.request import (
-    ID,
-    KIND_OF_DRIVER,
-    NetworkRequest,
-    plan_network,
-    unreadable,
-)
+from meshd.state.networks.request import ID, KIND_OF_DRIVER, NetworkRequest, plan_network, unreadable
 from meshd.swim.members import State
 
 KINDS = (Kind.NETWORK, Kind.LOCAL_NETWORK)

@@ -46,14 +46,12 @@ async def check_fresh(cluster: Cluster) -> None:
 
 async def _wait(cluster: Cluster, missing: Callable[[float], list[Member]]) -> list[Member]:
     deadline = trio.current_time() + WAIT_S
-    while True:
-        found = missing(cluster.now())
-        if not found:
-            return found
+    while found := missing(cluster.now()):
         cluster.gossip.pump()
         if trio.current_time() >= deadline or all(member.state != State.ALIVE for member in found):
-            return found
+            break
         await trio.sleep(STEP_S)
+    return found
 
 
 def absent(cluster: Cluster) -> list[str]:

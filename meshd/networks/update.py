@@ -53,15 +53,14 @@ async def update_network(cluster: Cluster, name_or_id: str, wanted: NetworkUpdat
         raise Conflict(f"network {network.name} is being removed", "choose another network")
     labels = _labels(network, wanted)
     prefixes = parse_subnets(wanted.add_subnets, "add-subnet")
-    if _has(network, prefixes, wanted.gateways):
-        prefixes = []
-    if prefixes:
+    adds_subnets = not _has(network, prefixes, wanted.gateways)
+    if adds_subnets:
         await add(cluster, item, prefixes, wanted.gateways)
     if labels != network.labels:
         async with cluster.locks.planning:
             labels = _labels(networks.facts(_stored(cluster, item)), wanted)
             await cluster.commit([changed(cluster, item, labels=labels)])
-    if prefixes and networks.is_local(item):
+    if adds_subnets and networks.is_local(item):
         await cluster.reconciler.settled()
     return networks.by_id(cluster, item.id)
 

@@ -1,6 +1,7 @@
 """The API's JSON types for networks, and the functions that fill them in."""
 
 import msgspec
+from msgspec.structs import asdict
 
 from meshd.model import Item, text_id
 from meshd.networks import networks
@@ -59,15 +60,15 @@ class NetworkDetail(NetworkShape, frozen=True):
 
 def all_networks(cluster: Cluster) -> list[NetworkShape]:
     """List all networks: ``none`` and ``host`` first, then the rest by name."""
-    fixed = [NetworkShape(*_unmanaged(name)) for name in networks.UNMANAGED]
-    found = [NetworkShape(*_network(cluster, item)) for item in networks.live(cluster)]
+    fixed = [_unmanaged(name) for name in networks.UNMANAGED]
+    found = [_network(cluster, item) for item in networks.live(cluster)]
     return fixed + sorted(found, key=lambda shape: shape.name)
 
 
 def named_network(cluster: Cluster, name_or_id: str) -> NetworkDetail:
     """Describe a network in detail, given its name or id. Raises NotFound, Conflict."""
     if name_or_id in networks.UNMANAGED:
-        return NetworkDetail(*_unmanaged(name_or_id))
+        return NetworkDetail(**asdict(_unmanaged(name_or_id)))
     return network(cluster, networks.resolve(cluster, name_or_id))
 
 
@@ -80,7 +81,7 @@ def network(cluster: Cluster, item: Item) -> NetworkDetail:
         for found in networks.blocks(cluster, item)
     ]
     return NetworkDetail(
-        *_network(cluster, item),
+        **asdict(_network(cluster, item)),
         creator=cluster.host_name(body.creator),
         created=body.created_ms / 1000,
         ip_range=list(body.ip_range),
@@ -94,18 +95,14 @@ def network(cluster: Cluster, item: Item) -> NetworkDetail:
     )
 
 
-NetworkFields = tuple[str, str, str, str, int, list[str], list[str], int, bool, int, str]
+def _unmanaged(name: str) -> NetworkShape:
+    """Describe ``none`` or ``host``."""
+    return NetworkShape(name, "", name, "host", 0, [], [], 0, name == "none", 0, "up")
 
 
-def _unmanaged(name: str) -> NetworkFields:
-    """Return the fields of NetworkShape for ``none`` or ``host``."""
-    return (name, "", name, "host", 0, [], [], 0, name == "none", 0, "up")
-
-
-def _network(cluster: Cluster, item: Item) -> NetworkFields:
-    """Return the fields of NetworkShape, in order."""
+def _network(cluster: Cluster, item: Item) -> NetworkShape:
     body = networks.facts(item)
-    return (
+    return NetworkShape(
         cluster.networks.shown(item.id) or body.name,
         text_id(item.id),
         body.driver,

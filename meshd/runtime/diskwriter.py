@@ -123,14 +123,7 @@ class DiskWriter:
             log.warning("the journal could not be compacted", error=refused.strerror)
 
     async def _write(self) -> None:
-        waiters, self._waiters = self._waiters, []
-        try:
-            await self._write_for(waiters)
-        finally:
-            for waiter in waiters:
-                waiter.done.set()
-
-    async def _write_for(self, waiters: list["_Waiter"]) -> None:
+        waiters = [*self._waiters]
         noted, self._notes = self._notes, {}
         batch = [entry for waiter in waiters for entry in waiter.entries]
         error: OSError | None = None
@@ -150,6 +143,8 @@ class DiskWriter:
             waiter.error = None if waiter.written else error
             if waiter.written:
                 waiter.then()
+            waiter.done.set()
+        del self._waiters[: len(waiters)]  # only now, so that ``run`` wakes them if anything above raises
 
     async def _write_releases(self, waiters: list["_Waiter"], error: OSError) -> list["_Waiter"]:
         """Write only the commits that release things, using the reserve. Return their waiters."""

@@ -52,10 +52,8 @@ class EventLog:
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
         self._table = names.table(cluster.settings.vxlan.port)
-        self.repairs: Counter[str] = Counter()
-        """Kernel objects repaired, by kind (kinds.Named)."""
-        self.fights = 0
-        """The number of kernel objects that another program keeps changing."""
+        self.repairs: Counter[str] = Counter()  # kernel objects repaired, by kind (kinds.Named)
+        self.fights = 0  # the number of kernel objects that another program keeps changing
 
     # --- the kernel -----------------------------------------------------------------------------------------
     def repaired(self, objects: Iterable[kinds.Named]) -> None:
@@ -99,9 +97,7 @@ class EventLog:
     def changed(self, change: Change) -> None:
         """Report a forgotten host, or a network or endpoint that was created, changed or removed."""
         kind, item_id = change.key
-        now, before = change.item, change.before
-        was = before.body if before is not None and not before.dead else None
-        body = now.body if now is not None and not now.dead else None
+        now, before, body, was = change.item, change.before, change.body, change.former
         match kind:
             case Kind.FORGOTTEN if isinstance(body, Forgotten) and was is None:
                 self._publish("host-forgotten", host=body.name, id=text_id(item_id), by=body.by)
@@ -110,9 +106,8 @@ class EventLog:
                     self._publish("network-created", network=body.name, id=text_id(item_id))
                 elif isinstance(body, Network) and isinstance(was, Network) and not body.removing:
                     self.network_updated(item_id, self._cluster.networks.get(item_id, body))
-                elif body is None and (isinstance(was, Network) or (now and isinstance(now.body, Removed))):
-                    name = was.name if isinstance(was, Network) else now.body.name  # type: ignore[union-attr]
-                    self._publish("network-removed", network=name, id=text_id(item_id))
+                elif body is None and isinstance(last := was or (now and now.body), Network | Removed):
+                    self._publish("network-removed", network=last.name, id=text_id(item_id))
             case Kind.ENDPOINT | Kind.LOCAL_ENDPOINT:
                 former = was.host if isinstance(was, Endpoint) else before.origin if before else None
                 if isinstance(body, Endpoint) and former not in (None, bytes(ID_BYTES), body.host):

@@ -13,8 +13,7 @@ import trio
 
 EVENTS_KEPT = 256  # events kept as history; a subscriber that lags by twice as many gets `resync`
 
-Event = dict[str, Any]
-"""``{"time": unix seconds, "kind": str, ...}``, serialisable as JSON."""
+Event = dict[str, Any]  # ``{"time": unix seconds, "kind": str, ...}``, serialisable as JSON
 
 
 class Subscription:

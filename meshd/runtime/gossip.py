@@ -75,11 +75,7 @@ class Gossip:
     """Drives one Node with a UDP socket and a timer."""
 
     def __init__(
-        self,
-        node: Node,
-        sock: socket.socket,
-        on_event: Callable[[NodeEvent], None],
-        loop: Loop | None = None,
+        self, node: Node, sock: socket.socket, on_event: Callable[[NodeEvent], None], loop: Loop | None = None
     ) -> None:
         self.node = node
         self._loop = loop or Loop()
@@ -87,20 +83,20 @@ class Gossip:
         self._sock = sock
         self._on_event = on_event
         self._timer = trio.CancelScope()
-        self.send_errors = 0
         self._unsent = (-math.inf, "")  # time and text of the last send error
-        self.sent = self.received = 0
+        self.sent = self.received = self.send_errors = 0
         self._pumping = False
         self._tag = b""  # the session tag that the socket filter accepts
         self._receive_bytes = DATAGRAM_MAX_BYTES
-        options: list[tuple[int, int, int]] = [(socket.IPPROTO_IP, _IP_MTU_DISCOVER, _PMTUDISC_PROBE)]
+        self._unfragmented = [(socket.IPPROTO_IP, _IP_MTU_DISCOVER, _PMTUDISC_PROBE)]
         if sock.family == socket.AF_INET6:  # IPv6 fragments at the sender unless DONTFRAG is set
-            options = [
+            self._unfragmented = [
                 (socket.IPPROTO_IPV6, _IPV6_MTU_DISCOVER, _PMTUDISC_PROBE),
                 (socket.IPPROTO_IPV6, socket.IPV6_DONTFRAG, 1),
             ]
-        self._unfragmented = options
-        self._as_usual = [(level, name, sock.getsockopt(level, name)) for level, name, _ in options]
+        self._as_usual = [
+            (level, name, sock.getsockopt(level, name)) for level, name, _ in self._unfragmented
+        ]
 
     def now(self) -> float:
         """Return monotonic seconds. This is the only clock that the core sees."""

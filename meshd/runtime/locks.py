@@ -5,9 +5,8 @@ neither allocates addresses nor touches the kernel.
 """
 
 from collections import Counter
-from collections.abc import AsyncIterator, Collection, Iterator
+from collections.abc import AsyncIterator, Collection, Hashable, Iterator
 from contextlib import asynccontextmanager, contextmanager
-from typing import TypeVar
 
 import msgspec
 import trio
@@ -16,9 +15,6 @@ from meshd.errors import Conflict, InUse
 from meshd.model import EndpointId, NetworkId
 from meshd.plan.publish import PortIndex
 from meshd.state.addresses.singles import Allotted
-from meshd.state.attachments import Place
-
-K = TypeVar("K")
 
 
 class Reserved(msgspec.Struct, frozen=True):
@@ -33,17 +29,46 @@ class Reserved(msgspec.Struct, frozen=True):
     container: str = ""  # the container's name, if the runtime sent it with the address request
 
 
-class Locks:
-    """The daemon's locks. There is one instance per daemon."""
+class KeyedLock:
+    """One lock for each key. A lock exists only while a task holds it or waits for it."""
 
     def __init__(self) -> None:
-        self._locks: dict[Place, trio.Lock] = {}
-        self._calls: dict[str, trio.Lock] = {}
-        self._plugging: dict[EndpointId, trio.Lock] = {}
+        self._locks: dict[Hashable, trio.Lock] = {}
+
+    def __bool__(self) -> bool:
+        return bool(self._locks)
+
+    @asynccontextmanager
+    async def __call__(self, *key: Hashable) -> AsyncIterator[None]:
+        """Hold the lock for ``key``. An uncontended lock is acquired without yielding to the event loop."""
+        lock = self._locks.setdefault(key, trio.Lock())
+        if lock.locked():
+            await lock.acquire()
+        else:
+            lock.acquire_nowait()
+        try:
+            yield
+        finally:
+            lock.release()
+            if not lock.locked():  # trio hands a released lock straight to the next waiter
+                del self._locks[key]
+
+
+class Locks:
+    """The daemon's locks. Acquire ``call`` before ``place``, and ``place`` before ``plugging``."""
+
+    def __init__(self) -> None:
+        # By Attachment.owner: a runtime's calls for one endpoint. A call that the runtime has abandoned keeps
+        # running here, and the next call must see its result.
+        self.call = KeyedLock()
+        self.place = KeyedLock()  # by Place: operations on one interface of one container
+        # By endpoint: changes to its link, so that reattaching an id waits until its old link is deleted.
+        self.plugging = KeyedLock()
+        self.asking = KeyedLock()  # by network: requests for a block, which then serves the waiting tasks too
+        self.splitting = KeyedLock()  # by network and index: splitting that index (addresses/split.py)
+        self.hosting = KeyedLock()  # by network: adding and removing the host's own endpoint
         self._attaching: dict[NetworkId, dict[EndpointId, trio.Event]] = {}
         self._fetching: set[NetworkId] = set()
-        self._asking: dict[NetworkId, trio.Lock] = {}
-        self._hosting: dict[NetworkId, trio.Lock] = {}
         self._closing: set[NetworkId] = set()
         self.publishing: PortIndex[EndpointId] = PortIndex()
         """Ports claimed by endpoints that are being created (endpoints/publish.py)."""
@@ -53,69 +78,22 @@ class Locks:
         """The pid of the process that will move each endpoint's device into its container, if known."""
         self.planning = trio.Lock()
         """Held from planning a network until its commit, so that no two get the same name or prefix."""
-        self.services = trio.Lock()
-        """Held while a service is created, updated or removed."""
-        self.bridging = trio.Lock()
-        """Held while LAN bridges or their ports are changed."""
+        self.services = trio.Lock()  # held while a service is created, updated or removed
+        self.bridging = trio.Lock()  # held while LAN bridges or their ports are changed
         self.lan = trio.Lock()
         """Held while a parent interface is inspected and devices on it are created or deleted."""
         self.parents: Counter[str] = Counter()
         """The number of endpoints being created on each parent interface."""
-        self.docker = trio.Lock()
-        """Held while a Docker network is mapped to a meshd network."""
-        self._splitting: dict[tuple[NetworkId, int], trio.Lock] = {}
+        self.docker = trio.Lock()  # held while a Docker network is mapped to a meshd network
         self.reserved: dict[EndpointId, Reserved] = {}
         """Address reservations, by the id of the future endpoint."""
         self.left: set[EndpointId] = set()
         """Endpoints whose container-side device a runtime is about to move back to the host."""
 
-    @asynccontextmanager
-    async def place(self, place: Place) -> AsyncIterator[None]:
-        """Serialise operations on one interface of one container. Other interfaces are not blocked."""
-        async with _alone(self._locks, place):
-            yield
-
-    @asynccontextmanager
-    async def call(self, owner: str) -> AsyncIterator[None]:
-        """Serialise a runtime's calls for one endpoint, identified by Attachment.owner.
-
-        A call that the runtime has abandoned keeps running here, and the next call must see its result.
-        Acquire this lock before ``place``.
-        """
-        async with _alone(self._calls, owner):
-            yield
-
-    @asynccontextmanager
-    async def plugging(self, endpoint: EndpointId) -> AsyncIterator[None]:
-        """Lock an endpoint's link, so that reattaching an id waits until its old link is deleted.
-
-        Acquire this lock after ``place``.
-        """
-        async with _alone(self._plugging, endpoint):
-            yield
-
-    @asynccontextmanager
-    async def asking(self, network: NetworkId) -> AsyncIterator[None]:
-        """Serialise a network's requests for address blocks. The block obtained also serves waiting tasks."""
-        async with _alone(self._asking, network):
-            yield
-
-    @asynccontextmanager
-    async def splitting(self, network: NetworkId, index: int) -> AsyncIterator[None]:
-        """Serialise splitting an index into separately owned IPv4 and IPv6 addresses (addresses/split.py)."""
-        async with _alone(self._splitting, (network, index)):
-            yield
-
-    @asynccontextmanager
-    async def hosting(self, network: NetworkId) -> AsyncIterator[None]:
-        """Serialise adding and removing the host's own endpoint on a network."""
-        async with _alone(self._hosting, network):
-            yield
-
     @property
     def at_rest(self) -> bool:
         """Whether no attach, detach or request for address blocks is in progress."""
-        return not (self._attaching or self._hosting or self._plugging or self._asking)
+        return not (self._attaching or self.hosting or self.plugging or self.asking)
 
     def is_attaching(self, network: NetworkId) -> bool:
         """Return whether an endpoint is being created on the network."""
@@ -170,24 +148,3 @@ class Locks:
         finally:
             if first:
                 self._fetching.discard(network)
-
-
-@asynccontextmanager
-async def _alone(locks: dict[K, trio.Lock], key: K) -> AsyncIterator[None]:
-    """Hold the lock for ``key``, which exists only while a task holds it or waits for it.
-
-    An uncontended lock is acquired without yielding to the event loop.
-    """
-    lock = locks.setdefault(key, trio.Lock())
-    try:
-        if lock.locked():
-            await lock.acquire()
-        else:
-            lock.acquire_nowait()
-        try:
-            yield
-        finally:
-            lock.release()
-    finally:
-        if not lock.locked() and locks.get(key) is lock:
-            del locks[key]

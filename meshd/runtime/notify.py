@@ -21,7 +21,7 @@ def notify(*lines: str) -> bool:
     except BlockingIOError:
         return False
     except OSError:
-        return True
+        pass  # retrying would not help
     return True
 
 

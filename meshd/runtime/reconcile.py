@@ -13,7 +13,7 @@ import math
 import time
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence, Set
 from contextlib import ExitStack, asynccontextmanager, contextmanager
-from typing import NamedTuple, Protocol, TypeVar, TypeVarTuple, cast
+from typing import NamedTuple, TypeVar, TypeVarTuple, cast
 
 import msgspec
 import trio
@@ -21,7 +21,7 @@ import trio
 from meshd.config import COMPARE_REST, EVENT_SETTLE_S, RECONCILE_REST, RECONCILE_S, VANISHED_GRACE_S
 from meshd.errors import KernelError
 from meshd.kernel.devices.links import PeerSpec
-from meshd.kernel.firewall.rulesets import RulesetTables
+from meshd.kernel.namespace import Namespace
 from meshd.kernel.netlink.watch import KernelEvent, Overrun
 from meshd.model import Attachment, Endpoint, EndpointId, NetworkId
 from meshd.plan import names
@@ -32,7 +32,7 @@ from meshd.plan.changes.rowevents import EntryEvent, RowKey
 from meshd.plan.desired import desired_parts
 from meshd.plan.elements import Element, Usage
 from meshd.plan.firewall import render
-from meshd.plan.objects import Dump, Finding, Kernel, NeighKey
+from meshd.plan.objects import Finding, NeighKey
 from meshd.plan.rulesets import Ruleset
 from meshd.plan.tunnel import Tunnel
 from meshd.plan.view import View
@@ -53,38 +53,7 @@ DELETIONS_ASKED_S = 1.0
 
 T = TypeVar("T")
 Args = TypeVarTuple("Args")
-
-
-class Namespace(Protocol):
-    """The part of meshd.kernel.namespace.Namespace that the reconciler uses. ``dump`` and ``apply`` block."""
-
-    def read_ahead(self, by_mac: Set[str] = frozenset()) -> None:
-        """Prefetch the FDB for the next dump, on another thread.
-
-        For the VXLAN devices in ``by_mac``, only the entries for MACs that the bridge forwards to the device
-        are read.
-        """
-        ...
-
-    def dump(self, cluster_mark: str, firewall: str = "", *, expected: Iterable[Kernel] = ()) -> Dump:
-        """Return the kernel's current state.
-
-        Tables that an earlier daemon created from the ruleset ``firewall`` are recognised, with their
-        elements. FDB and neighbour entries that match ``expected`` may be removed from both the dump and
-        ``expected``. Raises KernelError.
-        """
-        ...
-
-    def apply(self, ops: Sequence[Op], peers: Mapping[str, PeerSpec]) -> list[tuple[Op, KernelError]]:
-        """Apply ops in order, continuing after errors, and return those that the kernel rejected.
-
-        ``peers`` describes the container side of each new endpoint, by the name of its host-side device.
-        """
-        ...
-
-    def tables_of(self, ruleset: Ruleset) -> RulesetTables:
-        """Create the manager of a feature's nftables tables."""
-        ...
+AcceptsOp = PutForwardAccepts | DelForwardAccepts
 
 
 class _Coming(NamedTuple):
@@ -142,9 +111,7 @@ class Reconciler:
         self._dirty: set[NetworkId] = set()
         self._dirty_endpoints: dict[NetworkId, set[EndpointId]] = {}
         self._all_dirty = False
-        self._touched: dict[
-            RowKey, EntryEvent
-        ] = {}  # the last event of each entry that another program changed
+        self._touched: dict[RowKey, EntryEvent] = {}  # the last event of each entry that others changed
         self._making: set[str] = set()
         self._coming: dict[EndpointId, _Coming] = {}
         self._marked = self._applied = 0  # the number of changes reported, and the number applied
@@ -214,26 +181,24 @@ class Reconciler:
         """
         if endpoint_id is not None and self._stands(endpoint_id):
             return  # the record is new, but the endpoint is already in the kernel
-        if network_id is not None and endpoint_id is not None:
-            self._mark_endpoint(network_id, endpoint_id)
-            return
-        self._marked += 1
         if network_id is None:
             self._all_dirty = True
-        else:
+            self._mark()
+        elif endpoint_id is None:
             self._dirty.add(network_id)
-        self._wake.set()
+            self._mark()
+        else:
+            self._mark_endpoint(network_id, endpoint_id)
 
     def _mark(self) -> None:
         self._marked += 1
         self._wake.set()
 
     def _mark_endpoint(self, network_id: NetworkId, endpoint_id: EndpointId) -> None:
-        self._marked += 1
         self._dirty_endpoints.setdefault(network_id, set()).add(endpoint_id)
         self._vanished.pop(endpoint_id, None)  # the endpoint may have been reattached with a new device
         self._orphans.pop(endpoint_id, None)
-        self._wake.set()
+        self._mark()
 
     async def settled(self) -> None:
         """Wait until all changes so far have been applied or rejected (see ``failures``).
@@ -455,7 +420,7 @@ class Reconciler:
         peers = {each.attachment.host_if: each.spec for each in self._coming.values()}
         tunnel_wanted, elements = self._tunnel(), self._rulesets.take_changes()
 
-        def work() -> list[PutForwardAccepts | DelForwardAccepts]:
+        def work() -> list[AcceptsOp]:
             self._rulesets.write(elements)
             networks = dirty
             if everything:
@@ -509,7 +474,7 @@ class Reconciler:
             self._rulesets.offer_inherited()
         elements, rulesets = self._rulesets.take_changes(), self._rulesets.active()
 
-        def work() -> tuple[list[Op], list[PutForwardAccepts | DelForwardAccepts]]:
+        def work() -> tuple[list[Op], list[AcceptsOp]]:
             self._rulesets.write(elements)  # write firewall rules first, since they may protect containers
             mended.extend(self._rulesets.repair(rulesets, deletions=deletions))
             rules = render(gossip_port=view.gossip_port, vxlan_port=view.vxlan_port)
@@ -597,12 +562,12 @@ class Reconciler:
             refused = [(op, error) for op in singly(ops)]  # the next comparison finds out which succeeded
         self._cache.done(ops, refused)
 
-    def _done_to_accepts(self, ops: Sequence[Op]) -> list[PutForwardAccepts | DelForwardAccepts]:
+    def _done_to_accepts(self, ops: Sequence[Op]) -> list[AcceptsOp]:
         """Return the successful ops on other firewalls' chains. Runs in the kernel thread."""
         kinds = PutForwardAccepts, DelForwardAccepts
         # There may be 300,000 ops, so avoid isinstance.
         done = [op for op in ops if type(op) in kinds and op not in self._cache.failed]
-        return cast("list[PutForwardAccepts | DelForwardAccepts]", done)
+        return cast("list[AcceptsOp]", done)
 
     def _inspect(
         self, view: View, tunnel_wanted: Tunnel | None, others_rows: bool

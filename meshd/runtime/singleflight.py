@@ -40,13 +40,9 @@ class SingleFlightByKey(Generic[K, T]):
 
     def __init__(self, work: Callable[[K], Awaitable[T]]) -> None:
         self._work = work
-        self._asked: WeakValueDictionary[K, SingleFlight[T]] = (
-            WeakValueDictionary()
-        )  # an entry exists only while a caller waits for its result
+        # An entry exists only while a caller waits for its result.
+        self._asked: WeakValueDictionary[K, SingleFlight[T]] = WeakValueDictionary()
 
     async def get(self, question: K) -> T:
         """Return the result of a run that started after this call, or raise its exception."""
-        shared = self._asked.get(question)
-        if shared is None:
-            shared = self._asked[question] = SingleFlight(partial(self._work, question))
-        return await shared.get()
+        return await self._asked.setdefault(question, SingleFlight(partial(self._work, question))).get()

@@ -8,8 +8,8 @@ other, only the one opened by the host with the lower id continues.
 """
 
 from collections import Counter, deque
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterator, Sequence
-from contextlib import aclosing, asynccontextmanager, contextmanager
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
+from contextlib import asynccontextmanager, contextmanager
 from ipaddress import ip_address
 
 import structlog
@@ -116,29 +116,24 @@ class Streams:
             self._inbound.release()
 
     async def _answer(self, conversation: "Conversation") -> None:
-        async with aclosing(conversation.messages()) as messages:
-            async for message in messages:
-                match message:
-                    case StreamPing():
-                        await conversation.send([StreamPong(message.nonce, conversation.source)])
-                        await conversation.finish()
-                        return
-                    case Query():
-                        await conversation.send(await self._answer_query(message.name, message.body))
-                        await conversation.finish()
-                        return
-                    case Want():
-                        for page in pages(repair.wanted(self._node.store, message)):
-                            await conversation.send([page])
-                    case Done():
-                        await conversation.finish()
-                        return
-                    case SyncOpen():
-                        await self._answer_sync(conversation, message)
-                        await conversation.finish()
-                        return
-                    case _:
-                        raise WireError("out-of-turn")
+        async for message in conversation:
+            match message:
+                case Want():
+                    for page in pages(repair.wanted(self._node.store, message)):
+                        await conversation.send([page])
+                    continue  # more may follow, until Done
+                case StreamPing():
+                    await conversation.send([StreamPong(message.nonce, conversation.source)])
+                case Query():
+                    await conversation.send(await self._answer_query(message.name, message.body))
+                case SyncOpen():
+                    await self._answer_sync(conversation, message)
+                case Done():
+                    pass
+                case _:
+                    raise WireError("out-of-turn")
+            await conversation.finish()
+            return
 
     async def _answer_sync(self, conversation: "Conversation", message: SyncOpen) -> None:
         peer = conversation.peer
@@ -159,11 +154,10 @@ class Streams:
     ) -> None:
         if first is not None:
             await self._react(conversation, session, first)
-        async with aclosing(conversation.messages()) as messages:
-            async for message in messages:
-                await self._react(conversation, session, message)
-                if session.finished:
-                    return
+        async for message in conversation:
+            await self._react(conversation, session, message)
+            if session.finished:
+                return
         raise WireError("cut-short")
 
     async def _react(self, conversation: "Conversation", session: SyncSession, message: Message) -> None:
@@ -206,13 +200,12 @@ class Streams:
         try:
             async with self._open(peer, address) as conversation:
                 await conversation.send([*wants(keys), Done()])
-                async with aclosing(conversation.messages()) as messages:
-                    async for message in messages:
-                        if not isinstance(message, News):
-                            raise WireError("out-of-turn")
-                        for item in message.items:
-                            self._node.take_fetched(item, peer, self._gossip.now())
-                        self._gossip.pump()
+                async for message in conversation:
+                    if not isinstance(message, News):
+                        raise WireError("out-of-turn")
+                    for item in message.items:
+                        self._node.take_fetched(item, peer, self._gossip.now())
+                    self._gossip.pump()
         except FAILURES as error:
             what = "fetch failed; the next digest comparison will recover the records"
             log.info(what, peer=peer.hex(), error=_words(error), seldom=True)
@@ -223,12 +216,11 @@ class Streams:
             with trio.fail_after(STREAM_CONNECT_S):
                 async with self._open(peer, address) as conversation:
                     await conversation.send([StreamPing(nonce=nonce)])
-                    async with aclosing(conversation.messages()) as messages:
-                        async for message in messages:
-                            if isinstance(message, StreamPong) and message.nonce == nonce:
-                                self._node.stream_pong(peer, nonce, self._gossip.now(), message.seen)
-                                self._gossip.pump()
-                                return
+                    async for message in conversation:
+                        if isinstance(message, StreamPong) and message.nonce == nonce:
+                            self._node.stream_pong(peer, nonce, self._gossip.now(), message.seen)
+                            self._gossip.pump()
+                            return
         except FAILURES:
             return  # without an answer, the probe round goes on to suspect the peer
 
@@ -240,15 +232,14 @@ class Streams:
         parts: list[Reply] = []
         async with self._open(peer, address) as conversation:
             await conversation.send([query])
-            async with aclosing(conversation.messages()) as messages:
-                async for message in messages:
-                    if not isinstance(message, Reply):
-                        break
-                    parts.append(message)
-                    if len(parts) > REPLIES_MAX:
-                        break
-                    if not message.more:
-                        return parts
+            async for message in conversation:
+                if not isinstance(message, Reply):
+                    break
+                parts.append(message)
+                if len(parts) > REPLIES_MAX:
+                    break
+                if not message.more:
+                    return parts
         raise WireError("cut-short")
 
     @asynccontextmanager
@@ -274,7 +265,8 @@ class Conversation:
     def __init__(self, stream: trio.SocketStream, channel: Channel) -> None:
         self._stream = stream
         self._channel = channel
-        self._blobs: deque[bytes] = deque()
+        self._blobs: deque[bytes] = deque()  # decrypted, but not decoded yet
+        self._messages: deque[Message] = deque()
 
     @property
     def peer(self) -> HostId:
@@ -299,25 +291,27 @@ class Conversation:
         self._channel.finish()
         await self._flush()
 
-    async def messages(self) -> AsyncGenerator[Message, None]:
-        """Yield the peer's messages until it closes its direction. Raises WireError on truncation."""
-        while True:
-            while self._blobs:
-                for message in decode_messages(self._blobs.popleft()):
-                    yield message
-            if self._channel.closed_cleanly:
-                return
-            with trio.fail_after(SYNC_TIMEOUT_S):  # per message, so that a trickle of bytes times out
-                while not (self._blobs or self._channel.closed_cleanly):
-                    await self._read()
+    def __aiter__(self) -> "Conversation":
+        return self
+
+    async def __anext__(self) -> Message:
+        """Return the peer's next message, until it closes its direction. Raises WireError on truncation."""
+        while not self._messages:
+            if self._blobs:
+                self._messages += decode_messages(self._blobs.popleft())
+            elif self._channel.closed_cleanly:
+                raise StopAsyncIteration
+            else:
+                with trio.fail_after(SYNC_TIMEOUT_S):  # per message, so that a trickle of bytes times out
+                    while not (self._blobs or self._channel.closed_cleanly):
+                        await self._read()
+        return self._messages.popleft()
 
     async def establish(self) -> None:
         """Complete the handshake within a total of STREAM_CONNECT_S.
 
         The deadline keeps slow, unauthenticated clients from using up STREAMS_INBOUND.
         """
-        if self._channel.established:
-            return
         with trio.fail_after(STREAM_CONNECT_S):
             await self._flush()
             while not self._channel.established:

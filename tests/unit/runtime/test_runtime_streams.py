@@ -55,8 +55,7 @@ async def test_a_message_that_comes_byte_by_byte_is_no_progress(autojump_clock):
     async with trio.open_nursery() as nursery:
         nursery.start_soon(greet)
         await asked.establish()
-        messages = asked.messages()
-        assert await messages.__anext__() == StreamPing(1)
+        assert await anext(asked) == StreamPing(1)
         began = trio.current_time()
 
         async def a_record_in_pieces():
@@ -67,7 +66,7 @@ async def test_a_message_that_comes_byte_by_byte_is_no_progress(autojump_clock):
 
         nursery.start_soon(a_record_in_pieces)
         with pytest.raises(trio.TooSlowError):
-            await messages.__anext__()
+            await anext(asked)
         assert trio.current_time() - began == pytest.approx(SYNC_TIMEOUT_S)
         nursery.cancel_scope.cancel()
 
@@ -127,7 +126,7 @@ async def test_streams_under_way_are_cut_on_demand_at_both_ends(nursery):
     async def until_cut(dropped):
         async with asking._open(A, address) as conversation:
             dropped.drop()
-            await conversation.messages().__anext__()
+            await anext(conversation)
 
     for dropped in (asking, answering):
         with pytest.raises(WireError, match="ended without an end"):

@@ -2,7 +2,7 @@
 
 import os
 from collections import Counter
-from contextlib import aclosing, nullcontext, suppress
+from contextlib import nullcontext, suppress
 from types import SimpleNamespace
 
 import pytest
@@ -94,9 +94,8 @@ async def talk(conversation, messages):
         await conversation.establish()
         for message in messages:
             await (conversation.finish() if message == "end" else conversation.send([message]))
-        async with aclosing(conversation.messages()) as coming:
-            async for message in coming:
-                heard += [message]
+        async for message in conversation:
+            heard += [message]
         return [*heard, "end"]
     return [*heard, "cut"]
 
