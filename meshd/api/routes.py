@@ -1,6 +1,7 @@
 """The API's routes that span all features: health, metrics, status, events and reports."""
 
-from contextlib import ExitStack
+from collections.abc import AsyncGenerator
+from contextlib import aclosing
 from typing import Annotated, Any
 
 import msgspec
@@ -13,7 +14,7 @@ from meshd.diagnose.routes import ALL_HOSTS
 from meshd.features import FEATURES
 from meshd.http.exchange import NDJSON, Response
 from meshd.http.route import SWITCH, Call, Content, Query, Route, json_response
-from meshd.runtime.events import Event, Subscription
+from meshd.runtime.events import Event, EventBus
 
 FOLLOW = Query("follow", "1 keeps the response open and streams new events.", SWITCH)
 
@@ -68,26 +69,17 @@ async def _list_events(call: Call) -> Annotated[Response, Content(EventShape, ND
     bus = call.cluster.events
     if not call.switch("follow"):
         return Response(body=b"".join(map(_line, bus.kept())), content_type=NDJSON)
-    stack = ExitStack()
-    watched = stack.enter_context(bus.subscribe(history=True))
-    return Response(stream=_Lines(watched), content_type=NDJSON, done=stack.close)
+    return Response(stream=_follow(bus), content_type=NDJSON)
 
 
 def _line(event: Event) -> bytes:
     return msgspec.json.encode(event) + b"\n"
 
 
-class _Lines:
-    """Events as lines of JSON."""
-
-    def __init__(self, events: Subscription) -> None:
-        self._events = events
-
-    def __aiter__(self) -> "_Lines":
-        return self
-
-    async def __anext__(self) -> bytes:
-        return _line(await anext(self._events))
+async def _follow(bus: EventBus) -> AsyncGenerator[bytes, None]:
+    async with aclosing(bus.follow()) as events:
+        async for event in events:
+            yield _line(event)
 
 
 async def _get_report(call: Call) -> dict[str, dict[str, str]]:

@@ -7,6 +7,8 @@ only causes a delay.
 `meshctl run` and `attach` use this wait. Container runtimes do not, since their first packets come later.
 """
 
+from typing import NamedTuple
+
 import trio
 
 from meshd.errors import Conflict
@@ -40,13 +42,12 @@ def away(tables: Tables, endpoint: EndpointId) -> list[HostId]:
     ]
 
 
-class _Wait:
+class _Wait(NamedTuple):
     """One pending wait for an endpoint to be programmed."""
 
-    def __init__(self, awaited: RowsTold, silent: set[HostId]) -> None:
-        self.awaited = awaited  # the expected acknowledgement
-        self.silent = silent  # the hosts that have not acknowledged the endpoint yet
-        self.over = trio.Event()  # set when all hosts have acknowledged it
+    awaited: RowsTold  # the expected acknowledgement
+    silent: set[HostId]  # the hosts that have not acknowledged the endpoint yet
+    over: trio.Event  # set when all hosts have acknowledged it
 
 
 class Propagation:
@@ -67,7 +68,7 @@ class Propagation:
             raise Conflict(f"endpoint {text_id(endpoint)} is on host {where}", "ask there")
         item = self._cluster.store.get(Kind.ENDPOINT, endpoint)
         silent = self._hosts(endpoint) if item is not None else set()
-        wait = _Wait(RowsTold(endpoint, item.seq if item is not None else 0), silent)
+        wait = _Wait(RowsTold(endpoint, item.seq if item is not None else 0), silent, trio.Event())
         self._waits.append(wait)
         try:
             with trio.move_on_after(WAIT_S):

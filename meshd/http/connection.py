@@ -7,8 +7,8 @@ was authorised is the one that is executed (Docker CVE-2024-41110, CVE-2026-3404
 
 import select
 import socket
-from collections.abc import AsyncIterator, Callable
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import AsyncGenerator, Callable
+from contextlib import AbstractContextManager, aclosing, nullcontext
 from typing import Any, Protocol
 from urllib.parse import parse_qsl
 
@@ -177,7 +177,10 @@ class Connection:
         """Send a response. The connection is closed after a streamed one."""
         headers = [("Content-Type", response.content_type), *response.headers]
         if response.stream is not None:
-            await self._stream(response, response.stream, [*headers, ("Connection", "close")])
+            headers.append(("Connection", "close"))
+            async with aclosing(response.stream) as chunks:
+                await self._send(h11.Response(status_code=response.status, headers=headers))
+                await (self._send(h11.EndOfMessage()) if self.bodiless else self._stream(chunks))
             return
         headers.append(("Content-Length", str(len(response.body))))
         if self.server.stopping:
@@ -189,28 +192,18 @@ class Connection:
             h11.EndOfMessage(),
         )
 
-    async def _stream(
-        self, response: Response, chunks: AsyncIterator[bytes], headers: list[tuple[str, str]]
-    ) -> None:
+    async def _stream(self, chunks: AsyncGenerator[bytes, None]) -> None:
         """Send chunks until they end, the client disconnects or the server stops."""
-        try:
-            await self._send(h11.Response(status_code=response.status, headers=headers))
-            if self.bodiless:
-                await self._send(h11.EndOfMessage())
-                return
-            async with trio.open_nursery() as nursery:
-                nursery.start_soon(self._until_gone, nursery.cancel_scope)
-                while True:
-                    with self.server.waiting(float("inf")) as scope:
-                        chunk = await anext(chunks, None)
-                    if scope.cancelled_caught or chunk is None:
-                        break
-                    await self._send(h11.Data(data=chunk))
-                await self._send(h11.EndOfMessage())
-                nursery.cancel_scope.cancel()
-        finally:
-            if response.done is not None:
-                response.done()
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._until_gone, nursery.cancel_scope)
+            while True:
+                with self.server.waiting(float("inf")) as scope:
+                    chunk = await anext(chunks, None)
+                if scope.cancelled_caught or chunk is None:
+                    break
+                await self._send(h11.Data(data=chunk))
+            await self._send(h11.EndOfMessage())
+            nursery.cancel_scope.cancel()
 
     async def _until_gone(self, scope: trio.CancelScope) -> None:
         """Cancel ``scope`` when the client hangs up.

@@ -1,6 +1,6 @@
 """The request and response types shared by the HTTP server and its handlers, and the audit log entry."""
 
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncGenerator, Awaitable, Callable
 from typing import Any, NamedTuple
 
 import msgspec
@@ -29,9 +29,8 @@ class Response(msgspec.Struct, frozen=True):
     body: bytes = b""
     content_type: str = JSON
     headers: tuple[tuple[str, str], ...] = ()
-    # If set, its chunks are sent instead of ``body``, until it ends or the server stops.
-    stream: AsyncIterator[bytes] | None = None
-    done: Callable[[], None] | None = None  # called once when the stream ends, for whatever reason
+    # If set, its chunks are sent instead of ``body``, until it ends or the server stops. Then it is closed.
+    stream: AsyncGenerator[bytes, None] | None = None
 
 
 Handler = Callable[[Request], Awaitable[Response]]

@@ -5,8 +5,7 @@ Publishing never blocks. A subscriber that falls too far behind loses its queued
 """
 
 from collections import deque
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import AsyncGenerator, Callable
 from typing import Any
 
 import trio
@@ -16,57 +15,38 @@ EVENTS_KEPT = 256  # events kept as history; a subscriber that lags by twice as 
 Event = dict[str, Any]  # ``{"time": unix seconds, "kind": str, ...}``, serialisable as JSON
 
 
-class Subscription:
-    """An endless async iterator of events, which queues at most 2 * EVENTS_KEPT."""
-
-    def __init__(self, wall: Callable[[], float], first: list[Event]) -> None:
-        self._wall = wall
-        self._queue: deque[Event] = deque(first)
-        self._more = trio.Event()
-
-    def push(self, event: Event) -> None:
-        """Queue an event without blocking. A full queue is first replaced by a ``resync`` event."""
-        if len(self._queue) >= 2 * EVENTS_KEPT:
-            self._queue.clear()
-            self._queue.append({"time": self._wall(), "kind": "resync"})
-        self._queue.append(event)
-        self._more.set()
-
-    def __aiter__(self) -> "Subscription":
-        return self
-
-    async def __anext__(self) -> Event:
-        while not self._queue:
-            self._more = trio.Event()
-            await self._more.wait()
-        return self._queue.popleft()
-
-
 class EventBus:
     """Keeps the last EVENTS_KEPT events and delivers new ones. ``wall`` returns Unix time in seconds."""
 
     def __init__(self, wall: Callable[[], float]) -> None:
         self._wall = wall
         self._kept: deque[Event] = deque(maxlen=EVENTS_KEPT)
-        self._watchers: set[Subscription] = set()
+        self._queues: dict[object, deque[Event]] = {}  # one for each subscriber
+        self._subscribers = trio.lowlevel.ParkingLot()  # those that wait for an event
 
     def publish(self, kind: str, **fields: Any) -> None:
         """Record an event and deliver it to all subscribers. Call from the trio thread."""
         event: Event = {"time": self._wall(), "kind": kind, **fields}
         self._kept.append(event)
-        for watcher in self._watchers:
-            watcher.push(event)
+        for queue in self._queues.values():
+            if len(queue) >= 2 * EVENTS_KEPT:
+                queue.clear()
+                queue.append({"time": event["time"], "kind": "resync"})
+            queue.append(event)
+        self._subscribers.unpark_all()
 
     def kept(self) -> list[Event]:
         """Return the last events, oldest first."""
         return list(self._kept)
 
-    @contextmanager
-    def subscribe(self, *, history: bool = False) -> Iterator[Subscription]:
-        """Subscribe to new events. With ``history``, the stored events are delivered first."""
-        watcher = Subscription(self._wall, self.kept() if history else [])
-        self._watchers.add(watcher)
+    async def follow(self) -> AsyncGenerator[Event, None]:
+        """Yield the kept events, and then new ones until the generator is closed."""
+        subscriber = object()
+        queue = self._queues[subscriber] = deque(self._kept)
         try:
-            yield watcher
+            while True:
+                while queue:
+                    yield queue.popleft()
+                await self._subscribers.park()
         finally:
-            self._watchers.discard(watcher)
+            del self._queues[subscriber]

@@ -1,5 +1,6 @@
 """An HTTP server with test routes, and a parser for its responses."""
 
+import itertools
 import json
 from contextlib import asynccontextmanager
 
@@ -22,29 +23,18 @@ class Log:
     warning = error = info
 
 
-class Endless:
-    """A stream that says one line, then waits."""
+class Chunks:
+    """A response's stream: yields ``chunks``, then waits. ``closed`` is called when the server closes it."""
 
-    def __init__(self):
-        self.said = False
-
-    def __aiter__(self):
-        return self
-
-    async def __anext__(self):
-        if not self.said:
-            self.said = True
-            return b'{"kind":"hello"}\n'
-        return await trio.sleep_forever()
-
-
-class Flood:
-    def __aiter__(self):
-        return self
+    def __init__(self, chunks, closed):
+        self._chunks, self._closed = iter(chunks), closed
 
     async def __anext__(self):
         await trio.lowlevel.checkpoint()
-        return b"x" * 65536
+        return next(self._chunks, None) or await trio.sleep_forever()
+
+    async def aclose(self):
+        self._closed()
 
 
 class Site:
@@ -89,9 +79,9 @@ async def serving(tmp_path, handle=None, *, admits=lambda peer: True, peer_of=cr
         if request.path == "/bug":
             raise ZeroDivisionError
         if request.path == "/endless":
-            return Response(stream=Endless(), content_type=NDJSON, done=ended)
+            return Response(stream=Chunks([b'{"kind":"hello"}\n'], ended), content_type=NDJSON)
         if request.path == "/flood":
-            return Response(stream=Flood(), content_type=NDJSON, done=ended)
+            return Response(stream=Chunks(itertools.repeat(b"x" * 65536), ended), content_type=NDJSON)
         if request.path == "/sleep":
             await trio.sleep(0.5)
         body = {

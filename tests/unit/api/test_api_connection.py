@@ -14,7 +14,7 @@ from meshd.http.exchange import Response, audit
 from meshd.http.listen import listen
 from meshd.http.server import Server
 from meshd.runtime.watchdog import Loop
-from tests.support.http_site import GET, HEAD, LAST, Log, Site, parse, serving
+from tests.support.http_site import GET, HEAD, LAST, Chunks, Log, Site, parse, serving
 
 
 @pytest.mark.parametrize(
@@ -227,9 +227,8 @@ async def test_a_quiet_stream_ends_with_its_head_or_once_its_reader_has_gone(
     ended = []
 
     async def handle(_):
-        return Response(stream=news, done=lambda: ended.append(trio.current_time()))
+        return Response(stream=Chunks((), lambda: ended.append(trio.current_time())))
 
-    _, news = trio.open_memory_channel(0)
     async with serving(tmp_path, handle) as site:
         async with await site.connect() as client:
             await client.send_all(GET.replace(b"GET", method) % b"x")

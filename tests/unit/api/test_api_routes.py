@@ -395,8 +395,8 @@ async def test_following_events_gives_history_then_news_and_lets_go_at_the_end()
     assert response.content_type == "application/x-ndjson"
     lines = [json.loads(await anext(response.stream)) for _ in range(2)]
     assert [line["kind"] for line in lines] == ["a", "b"]
-    response.done()
-    assert not site.cluster.events._watchers
+    await response.stream.aclose()
+    assert not site.cluster.events._queues
 
 
 @pytest.mark.parametrize("body", [None, {}])

@@ -34,13 +34,13 @@ async def test_curl_makes_a_network_attaches_and_watches_until_the_daemon_stops(
         return int(status), json.loads(body)
 
     api = await open_api(host, tmp_path)
-    watched, watching, subscribe = [], trio.Event(), host.events.subscribe
+    watched, watching, follow = [], trio.Event(), host.events.follow
 
-    def subscribed(**kw):
+    def subscribed():
         watching.set()
-        return subscribe(**kw)
+        return follow()
 
-    host.events.subscribe = subscribed
+    host.events.follow = subscribed
 
     async def watch():
         command = ["curl", "-sSN", "--unix-socket", path, "http://m/v1/events?follow=1"]

@@ -1,4 +1,7 @@
+from contextlib import aclosing
+
 import trio
+import trio.testing
 
 from meshd.runtime.events import EVENTS_KEPT, EventBus
 
@@ -17,61 +20,43 @@ async def test_the_last_events_are_kept_in_order_with_time_and_kind():
     assert kept[-1]["number"] == EVENTS_KEPT + 9
 
 
-async def test_a_watcher_gets_history_then_what_follows_without_a_gap():
-    events = bus()
+async def test_a_subscriber_gets_the_history_and_then_waits_for_new_events(nursery):
+    events, seen = bus(), []
+
+    async def watch():
+        async with aclosing(events.follow()) as followed:
+            async for event in followed:
+                seen.append(event["kind"])  # noqa: PERF401 - the stream never ends
+
     events.publish("a")
-    with events.subscribe(history=True) as watcher:
-        events.publish("b")
-        seen = [(await anext(watcher))["kind"] for _ in range(2)]
-    assert seen == ["a", "b"]
+    nursery.start_soon(watch)
+    for kind in "bc":
+        await trio.testing.wait_all_tasks_blocked()
+        events.publish(kind)
+    await trio.testing.wait_all_tasks_blocked()
+    assert seen == ["a", "b", "c"]
 
 
-async def test_a_watcher_without_history_starts_now_and_waits():
-    events = bus()
-    events.publish("a")
-    seen = []
-    with events.subscribe() as watcher:
-        async with trio.open_nursery() as nursery:
-
-            async def watch():
-                async for event in watcher:
-                    seen.append(event["kind"])
-                    if len(seen) == 2:
-                        return
-
-            nursery.start_soon(watch)
-            await trio.testing.wait_all_tasks_blocked()
-            events.publish("b")
-            await trio.testing.wait_all_tasks_blocked()
-            events.publish("c")
-    assert seen == ["b", "c"]
-
-
-async def test_a_slow_watcher_is_told_to_look_anew_and_holds_up_nobody():
-    events = bus()
-    with events.subscribe() as slow, events.subscribe() as quick:
-        for number in range(10 * EVENTS_KEPT):
+async def test_a_slow_subscriber_gets_resync_and_holds_up_nobody():
+    events, last = bus(), 5 * EVENTS_KEPT
+    events.publish("first")
+    async with aclosing(events.follow()) as slow, aclosing(events.follow()) as quick:
+        assert await anext(slow) == await anext(quick)
+        for number in range(last + 1):
             events.publish("tick", number=number)
             assert (await anext(quick))["number"] == number
-        first = await anext(slow)
-        assert first["kind"] == "resync"
-        last = first
-        for _ in range(len(slow._queue)):
-            last = await anext(slow)
-        assert last["number"] == 10 * EVENTS_KEPT - 1
+        assert (await anext(slow))["kind"] == "resync"
+        rest = range(4 * EVENTS_KEPT - 1, last + 1)
+        assert [(await anext(slow))["number"] for _ in rest] == [*rest]
+    assert not events._queues
 
 
-async def test_what_nobody_watches_any_more_is_let_go():
-    events = bus()
-    with events.subscribe():
-        pass
-    assert not events._watchers
-
-
-async def test_a_watcher_has_room_for_the_history_and_as_many_events_again():
-    events = bus()
+async def test_a_subscriber_has_room_for_the_history_and_as_many_events_again():
     for count, first in ((512, "tick"), (513, "resync")):
-        with events.subscribe() as watcher:
+        events = bus()
+        events.publish("first")
+        async with aclosing(events.follow()) as followed:
+            await anext(followed)
             for _ in range(count):
                 events.publish("tick")
-            assert await anext(watcher) == {"time": 1234.5, "kind": first}
+            assert await anext(followed) == {"time": 1234.5, "kind": first}
