@@ -22,6 +22,7 @@ from tests.support.steps import steps_answer
 pytestmark = [
     pytest.mark.slow,
     pytest.mark.kernel,
+    pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning"),
     pytest.mark.skipif(os.geteuid() != 0, reason="needs root: it creates network namespaces"),
 ]
 
@@ -118,20 +119,24 @@ def test_standard_input_and_output_are_the_command_s_alone(runner):
     assert runner.daemon.requests[0].body["network"] == "bridge"
 
 
-STATUSES = [
-    (["sh", "-c", "exit 255"], 255, ""),
-    (["sh", "-c", "kill -KILL $$"], 137, ""),
-    (["no-such-command"], 127, "error: command not found: no-such-command\n"),
-    (["/dev/null/x"], 127, "error: command not found: /dev/null/x\n"),
-    (["/dev/null"], 126, "error: /dev/null cannot be executed: permission denied\n"),
-    (["sh", "-c", 'exit "$#"', "sh", "-o", "json", "--", "--help"], 4, ""),
-]
+@pytest.mark.parametrize(("script", "status"), [("exit $((251 + $#))", 255), ("kill -KILL $$", 137)])
+def test_the_exit_status_is_the_command_s_and_the_endpoint_goes(runner, script, status):
+    done = runner.run("run", "blue", "--", "sh", "-c", script, "sh", "-o", "json", "--", "--help")
+    assert (done.returncode, done.stdout, done.stderr) == (status, "", "")
+    assert runner.daemon.asked() == [ASKED[0], STEPS, *ASKED[1:]]
 
 
-@pytest.mark.parametrize("command, status, said", STATUSES, ids=[" ".join(c) for c, _, _ in STATUSES])
-def test_the_exit_status_is_the_command_s_and_the_endpoint_goes(runner, command, status, said):
-    done = runner.run("run", "blue", "--", *command)
-    assert (done.returncode, done.stdout, done.stderr) == (status, "", said)
+@pytest.mark.parametrize(
+    ("command", "status", "said"),
+    [
+        ("no-such-command", 127, "command not found: no-such-command"),
+        ("/dev/null/x", 127, "command not found: /dev/null/x"),
+        ("/dev/null", 126, "/dev/null cannot be executed: permission denied"),
+    ],
+)
+def test_a_command_that_cannot_be_executed_has_a_shells_status(runner, meshctl, command, status, said):
+    done = meshctl("run", "blue", "--", command)
+    assert (done.exit_code, done.stdout, done.stderr) == (status, "", f"error: {said}\n")
     assert runner.daemon.asked() == [ASKED[0], STEPS, *ASKED[1:]]
 
 
@@ -196,18 +201,13 @@ def taken_over():
     return masks(subprocess.run(SIGNALS, capture_output=True, text=True, check=True).stdout)
 
 
-def test_the_command_starts_with_no_signal_blocked_or_ignored_beyond_what_meshctl_was_started_with(runner):
-    done = runner.run("run", "blue", "--", *SIGNALS)
-    assert masks(done.stdout) == taken_over()
-
-
-def test_what_nohup_has_ignored_stays_ignored(runner):
+def test_the_command_has_only_those_signals_blocked_or_ignored_that_meshctl_was_started_with(runner):
     with runner.start(
-        "run", "blue", "--", "grep", "^SigIgn", "/proc/self/status",
-        preexec_fn=lambda: signal.signal(signal.SIGHUP, signal.SIG_IGN),
+        "run", "blue", "--", *SIGNALS, preexec_fn=lambda: signal.signal(signal.SIGHUP, signal.SIG_IGN),
     ) as process:  # fmt: skip
         out, _ = process.communicate()
-    assert masks(out)[0] == taken_over()[1] | 1 << (signal.SIGHUP - 1)
+    blocked, ignored = taken_over()
+    assert masks(out) == [blocked, ignored | 1 << (signal.SIGHUP - 1)]
 
 
 def test_on_none_there_is_a_loopback_that_is_up_and_nothing_else(runner):
@@ -242,25 +242,30 @@ def test_on_none_and_host_there_is_no_endpoint_to_say_anything_about(meshctl, tm
     assert not (tmp_path / "ran").exists()
 
 
-def test_a_refused_attach_runs_nothing(runner, tmp_path):
+def test_a_refused_attach_runs_nothing(runner, meshctl, tmp_path):
     refusal = {"error": "network blue is being removed", "hint": "", "code": "conflict"}
     runner.daemon.answers["POST /v1/endpoints"] = (409, refusal)
-    done = runner.run("run", "blue", "--", "touch", str(tmp_path / "ran"))
-    assert (done.returncode, done.stdout) == (1, "")
+    done = meshctl("run", "blue", "--", "touch", str(tmp_path / "ran"))
+    assert (done.exit_code, done.stdout) == (1, "")
     assert done.stderr == "error: network blue is being removed\n"
     assert not (tmp_path / "ran").exists()
 
 
-def test_without_a_daemon_it_is_status_3_and_nothing_runs(runner, tmp_path):
-    done = runner.run("--socket", str(tmp_path / "none"), "run", "--", "touch", str(tmp_path / "ran"))
-    assert done.returncode == 3
+def test_without_a_daemon_it_is_status_3_and_nothing_runs(meshctl, tmp_path):
+    assert meshctl("run", "--", "touch", str(tmp_path / "ran")).exit_code == 3
     assert not (tmp_path / "ran").exists()
 
 
-def test_a_detach_that_fails_is_said_and_does_not_hide_the_status(runner):
+@pytest.fixture
+def exits_7(monkeypatch):
+    """For a run in this process, whose other threads could take the command's SIGCHLD."""
+    monkeypatch.setattr(Child, "run", lambda child, *_: child.abandon() or 7)
+
+
+def test_a_detach_that_fails_is_said_and_does_not_hide_the_status(runner, meshctl, exits_7):
     runner.daemon.answers[ASKED[2]] = (503, {"error": "the disk is full", "hint": "make room"})
-    done = runner.run("run", "blue", "--", "sh", "-c", "exit 7")
-    assert done.returncode == 7
+    done = meshctl("run", "blue", "true")
+    assert done.exit_code == 7
     assert done.stderr.splitlines() == [
         f"error: endpoint {ENDPOINT} was not detached: the disk is full",
         "hint: make room",
@@ -308,16 +313,16 @@ def test_a_signal_while_attaching_undoes_it_and_runs_nothing(runner, tmp_path):
     assert not (tmp_path / "ran").exists()
 
 
-def test_a_daemon_that_knows_nothing_of_waiting_stops_nobody(runner):
+def test_a_daemon_that_knows_nothing_of_waiting_stops_nobody(runner, meshctl, exits_7):
     runner.daemon.answers[ASKED[1]] = (404, {"error": "no such path", "hint": "", "code": "not-found"})
-    done = runner.run("run", "blue", "--", "sh", "-c", "exit 7")
-    assert (done.returncode, done.stderr) == (7, "")
+    done = meshctl("run", "blue", "true")
+    assert (done.exit_code, done.stderr) == (7, "")
 
 
-def test_hosts_whose_endpoints_are_not_reached_yet_are_named_and_the_command_runs(runner):
+def test_hosts_whose_endpoints_are_not_reached_yet_are_named_and_the_command_runs(runner, meshctl, exits_7):
     runner.daemon.answers[ASKED[1]] = (200, {"silent": [], "away": ["host2", "host3"]})
-    done = runner.run("run", "blue", "--", "sh", "-c", "exit 7")
-    assert done.returncode == 7
+    done = meshctl("run", "blue", "true")
+    assert done.exit_code == 7
     assert done.stderr == (
         "warning: meshd does not answer on host2,host3: this endpoint cannot reach the endpoints there until it does "
         "(meshctl members)\n"
@@ -357,7 +362,6 @@ def unplumbed(daemon, monkeypatch):
         os.waitpid(int(daemon.requests[0].body["netns"]["path"].split("/")[2]), os.WNOHANG)
 
 
-@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 def test_the_command_asks_the_networks_name_server_first(unplumbed, daemon, meshctl, monkeypatch):
     def run(child, resolv_conf, _before_stop):
         print(resolv_conf.splitlines()[0], signal.SIGTERM in signal.pthread_sigmask(signal.SIG_BLOCK, ()))
@@ -369,13 +373,11 @@ def test_the_command_asks_the_networks_name_server_first(unplumbed, daemon, mesh
     assert (result.exit_code, result.output, daemon.asked()) == (7, "nameserver 169.254.53.53 True\n", ASKED)
 
 
-@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 def test_a_signal_between_attach_and_command_removes_the_endpoint(unplumbed, daemon, meshctl, monkeypatch):
     monkeypatch.setattr(resolver, "inside", lambda _: signal.raise_signal(signal.SIGTERM))
     assert (meshctl("run", "blue", "true").exit_code, daemon.asked()) == (143, ASKED)
 
 
-@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 @pytest.mark.parametrize(("network", "shared"), [("host", True), ("none", False)])
 def test_without_an_endpoint_the_command_keeps_the_hosts_resolv_conf(meshctl, monkeypatch, network, shared):
     def run(child, resolv_conf, _before_stop):
