@@ -23,6 +23,7 @@ log = structlog.get_logger("meshd.services")
 
 PERIOD_S = 1.0
 RETRY_S = 0.25  # delay from the start of a failed check to its retry
+OVERLAP_S = 0.4  # how long a usually quick check may go unanswered before its retry starts beside it
 FAILURES_TO_FAIL = 2  # consecutive failures make a backend unhealthy; one success makes it healthy
 CHECKS_PER_S = 200  # rate limit, kept by lengthening the period; bounds CPU time and conntrack entries
 
@@ -97,21 +98,44 @@ class Checker:
 
     async def _repeat(self, id_: EndpointId, check: Check, services: set[str]) -> None:
         self._count += 1
-        failures = 0
+        failures, quick = 0, False
         try:
             while True:
-                began, failure = trio.current_time(), await self._probe(id_, check)
+                began, results = trio.current_time(), await self._attempt(id_, check, overlap=quick)
+                passed = "" in results
+                quick = passed and trio.current_time() - began < OVERLAP_S
+                failures = 0 if passed else failures + len(results)
                 pause = max(PERIOD_S, self._count / CHECKS_PER_S)
-                if failure is not None:
-                    failures = failures + 1 if failure else 0
-                    if 0 < failures < FAILURES_TO_FAIL:
-                        pause = RETRY_S
-                    else:
-                        await self._record(id_, check, services, failure)
+                if results and 0 < failures < FAILURES_TO_FAIL:
+                    pause = RETRY_S
+                elif results:
+                    await self._record(id_, check, services, "" if passed else results[-1])
                 await trio.sleep_until(began + pause)
         finally:
             self._count -= 1
             self.failures.pop((id_, check), None)
+
+    async def _attempt(self, id_: EndpointId, check: Check, *, overlap: bool) -> list[str]:
+        """Run a check, and with ``overlap`` a second one if the first is slow. Return the results of both.
+
+        The overlap finds a hung backend sooner than two timeouts in a row, and each check keeps its full
+        timeout. It is not for backends that are always slow, because it would double their load.
+        """
+        results: list[str | None] = []
+
+        async def retry() -> None:
+            with waiting:
+                await trio.sleep(OVERLAP_S)
+            if not waiting.cancel_called:
+                results.append(await self._probe(id_, check))
+
+        waiting = trio.CancelScope()
+        async with trio.open_nursery() as nursery:
+            if overlap:
+                nursery.start_soon(retry)
+            results.append(await self._probe(id_, check))
+            waiting.cancel()
+        return [each for each in results if each is not None]
 
     async def _probe(self, id_: EndpointId, check: Check) -> str | None:
         """Return why the check fails, "" if it passes, or None if it could not be run."""

@@ -38,9 +38,14 @@ class Site:
             host.node.in_sync = lambda _now: self.in_sync
         self.results = {}  # by address: why its checks fail, or an exception
         self.probes = []
+        self.delay = lambda _address: 0  # the seconds that a check which starts now has to wait
 
     async def probe(self, route, check):
         self.probes.append((route.address, check))
+        if delay := self.delay(route.address):
+            await trio.sleep(min(delay, probe.TIMEOUT_S))
+            if delay > probe.TIMEOUT_S:
+                return "no answer"
         result = self.results.get(route.address, "")
         if isinstance(result, Exception):
             raise result
@@ -103,6 +108,30 @@ async def test_a_single_failure_or_a_check_that_cannot_run_changes_nothing(autoj
         site.fails(site.web2, probe.NotRun("too many open files"))
         await trio.sleep(5)
         assert len(site.two.disk.batches) == written
+
+
+@pytest.mark.parametrize(("stall_s", "state"), [(1.35, "ready"), (60, "unhealthy")])
+async def test_a_hung_backend_is_out_in_time_but_a_stall_is_tolerated(
+    autojump_clock, monkeypatch, stall_s, state
+):
+    async with running(monkeypatch) as site:
+        written, address = len(site.two.disk.batches), text_ip(site.web2.endpoint.ips[0])
+        # The worst moments: a stall starts with a check, and a hang right after one.
+        await trio.sleep(0.49 if state == "ready" else 0.51)
+        ends = trio.current_time() + stall_s
+        site.delay = lambda ip: max(0, ends - trio.current_time()) if ip == address else 0
+        await trio.sleep(2.45)
+        assert site.states() == ["ready", state]
+        assert len(site.two.disk.batches) == written + (state == "unhealthy")
+
+
+async def test_a_backend_that_is_always_slow_stays_in_and_gets_no_extra_checks(autojump_clock, monkeypatch):
+    async with running(monkeypatch) as site:
+        site.delay = lambda _address: 0.9
+        await trio.sleep(3)
+        site.probes.clear()
+        await trio.sleep(10)
+        assert (site.states(), len(site.probes)) == (["ready", "ready"], 20)
 
 
 async def test_a_result_that_the_disk_refused_is_written_later(autojump_clock, monkeypatch):
