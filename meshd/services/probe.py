@@ -27,7 +27,7 @@ class Route(NamedTuple):
 
     address: str  # the endpoint's address
     source: str  # the source address on this host
-    device: str
+    device: str  # the device that the socket is bound to; "" for none
 
 
 class NotRun(Exception):
@@ -41,11 +41,13 @@ def route_to(network: Network, endpoint: Endpoint, own: Endpoint | None = None) 
     An internal network has no gateway, but its containers have a route to the name server.
 
     ``own`` is this host's own endpoint on the network, if it has one. The subnet is then routed through that
-    endpoint, and IPv6, unlike IPv4, cannot send through the bridge without a route.
+    endpoint, and IPv6, unlike IPv4, cannot send through the bridge without a route. A backend's reply arrives
+    on the bridge all the same, so that check is bound to no device. Its source address exists only while the
+    host's own endpoint does.
     """
     ip = ipaddress.ip_address(endpoint.ips[0])
     if own is not None and ip.version == 6:
-        return Route(str(ip), text_ip(own.ips[0]), own.ifname)
+        return Route(str(ip), text_ip(own.ips[0]), "")
     gateways = [each.gateway for each in network.subnets if ip in ipaddress.ip_network(each.cidr)]
     source = names.NAME_SERVERS[ip.version == 6] if network.internal or not gateways else gateways[0]
     return Route(text_ip(ip.packed), source, names.bridge(endpoint.network))
@@ -54,14 +56,16 @@ def route_to(network: Network, endpoint: Endpoint, own: Endpoint | None = None) 
 async def probe(route: Route, check: Check) -> str:
     """Return why the endpoint fails the check, or "" if it passes. Raises NotRun."""
     with await _socket(route) as sock:
-        failure = await _run(sock, route, check)
-        await _finish(sock)
+        deadline = trio.current_time() + TIMEOUT_S
+        failure = await _run(sock, route, check, deadline)
+        hung = failure and trio.current_time() >= deadline
+        await _finish(sock, 0 if hung else CLOSE_S)
     return failure
 
 
-async def _run(sock: trio.socket.SocketType, route: Route, check: Check) -> str:
+async def _run(sock: trio.socket.SocketType, route: Route, check: Check, deadline: float) -> str:
     failure = f"port {check.port} does not answer within {TIMEOUT_S:g} s"
-    with trio.move_on_after(TIMEOUT_S):
+    with trio.move_on_at(deadline):
         try:
             await sock.connect((route.address, check.port))
             if not check.path:
@@ -76,12 +80,12 @@ async def _run(sock: trio.socket.SocketType, route: Route, check: Check) -> str:
     return failure
 
 
-async def _finish(sock: trio.socket.SocketType) -> None:
+async def _finish(sock: trio.socket.SocketType, wait_s: float) -> None:
     """End the connection while the socket exists.
 
     Packets that the kernel sends for a closed socket lack its priority, so a policy would deny them.
     """
-    with suppress(OSError), trio.move_on_after(CLOSE_S):
+    with suppress(OSError), trio.move_on_after(wait_s):
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
         sock.shutdown(socket.SHUT_WR)
         left = BODY_MAX_BYTES
@@ -101,7 +105,7 @@ async def _socket(route: Route) -> trio.socket.SocketType:
         if sock is not None:
             sock.close()
         if isinstance(error, OSError):
-            raise NotRun(f"from {route.source} on {route.device}: {error.strerror}") from None
+            raise NotRun(f"from {route.source} on {route.device or 'this host'}: {error.strerror}") from None
         raise
     return sock
 

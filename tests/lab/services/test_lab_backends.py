@@ -118,7 +118,8 @@ def wait_states(host, service, **wanted):
 def test_a_check_reaches_its_backend_on_every_kind_of_network(lab3, new_network, site, backend, flags):
     host, network = lab3.hosts[0], new_network(*flags.split())
     web = backend(host, network)
-    service = site.create(network, check="http:/ready")
+    service = site.create(network)
+    site.update(service, check="http:/ready")  # only now, so that no check precedes the service's rules
     wait_states(host, service, **{web.name: "ready"})
 
 
