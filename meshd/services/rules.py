@@ -7,8 +7,9 @@ hooks that it needs. In the text below, a line with ``IPV`` or a suffix ``V`` st
 would deliver replies without involving the host. So ``detour`` addresses each IP packet between a local
 endpoint and a service or backend to the gateway's MAC, and the host routes it. Direct connections to a
 backend take the same way in both directions, because other firewalls drop a connection of which they see only
-half. Other frames cost two lookups in ``watched``. A routed frame has the MAC of the gateway or of the host's
-own endpoint as its source, so ``sending`` restores its sender's MAC, by which the other host recognises it.
+half. Other frames cost two lookups in ``watched``, and a backend's frames to the gateway only one. A routed
+frame has the MAC of the gateway or of the host's own endpoint as its source, so ``sending`` restores its
+sender's MAC, by which the other host recognises it.
 
 ``services``, inet table. It has only nat chains, which see just the first packet of a connection. ``sizes``
 gives the number of slots of a service's port, ``draw`` hashes the connection to one of them, and ``slots``
@@ -50,6 +51,7 @@ _BRIDGE = """\
 	}
 
 	chain m_from_watched {
+		meta pkttype host accept
 		icmpv6 type { nd-neighbor-solicit, nd-neighbor-advert } accept
 		ether saddr . IPV saddr @m_targetsV goto m_from_backend
 		iifname "VXLANS*" ether saddr @m_entries goto m_to_local
