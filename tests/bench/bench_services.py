@@ -4,13 +4,14 @@ python tests/bench/bench_services.py [packets] [scale] [published] [updates] [re
 
   packets    CPU time of a round trip through a service, and beside one, against hosts without services
   scale      CPU time of a packet, a connection and a change among 10,000 services, against 10
-  published  requests per second through a published port, against HAProxy in TCP mode on the same host
+  published  requests per second and CPU time through a published port, against HAProxy in TCP mode on that host
   updates    requests lost in a rolling update of 10 backends, and while all daemons restart
-  reaction   time until no new connection on 16 hosts goes to a drained or sick backend, or to a dead host
+  reaction   time until no new connection on 16 hosts goes to a drained, sick or hung backend, or to a dead host
 """
 
 import argparse
 import itertools
+import os
 import re
 import resource
 import shutil
@@ -38,6 +39,7 @@ from tests.support.sockets import Server, ask
 
 TRIPS_PORT = "7777"  # trips.c
 WAIT_S = 120.0
+HANG = "table ip hang { chain input { type filter hook input priority 0; tcp dport 8000 drop; }; }"
 HAPROXY = """\
 global
     nbthread 1
@@ -118,13 +120,18 @@ def print_ratio(what, values, baseline, unit, target):
     )
 
 
-def round_trips(folder, pairs):
-    """Return each pair's CPU microseconds per TCP round trip. A pair is (client, server, called address)."""
+def trips_program(folder):
     program = folder / "trips"
     if not program.exists():
         subprocess.run(["cc", "-O2", "-o", program, Path(__file__).with_name("trips.c")], check=True)
+    return program
+
+
+def round_trips(folder, pairs):
+    """Return each pair's CPU microseconds per TCP round trip. A pair is (client, server, called address)."""
     texts = [f"{client.ns},{server.ns},{server.ip},{called}" for client, server, called in pairs]
-    done = subprocess.run([program, "rr", "300", "101", *texts], capture_output=True, text=True, check=True)
+    command = [trips_program(folder), "rr", "300", "101", *texts]
+    done = subprocess.run(command, capture_output=True, text=True, check=True)
     return [[int(ns) / 1000 for ns in line.split()] for line in done.stdout.splitlines()]
 
 
@@ -218,19 +225,32 @@ def listens(ns, port):
     return bool(wires.ip("netns", "exec", ns, "ss", "-Hltn", f"sport = :{port}").strip())
 
 
+def used_s(servers):
+    """Return the CPU seconds of the servers, and of the programs that have ended."""
+    children = resource.getrusage(resource.RUSAGE_CHILDREN)
+    return children.ru_utime + children.ru_stime + cpu_us(servers) / 1e6
+
+
 def request_rates(ns, url, flags, servers):
     """Return the requests per second of wall time, and per second of CPU time of wrk and the servers."""
-
-    def used_s():
-        children = resource.getrusage(resource.RUSAGE_CHILDREN)
-        return children.ru_utime + children.ru_stime + cpu_us(servers) / 1e6
-
-    command, begun = ["ip", "netns", "exec", ns, "wrk", "-t1", "-c32", "-d1s", *flags, url], used_s()
+    command, begun = ["ip", "netns", "exec", ns, "wrk", "-t1", "-c32", "-d1s", *flags, url], used_s(servers)
     output = subprocess.run(command, capture_output=True, text=True, check=True).stdout
     if "errors" in output or "Non-2xx" in output:
         print(output)
     requests = int(re.search(r"(\d+) requests in", output)[1])
-    return float(re.search(r"Requests/sec:\s+(\S+)", output)[1]), requests / (used_s() - begun)
+    return float(re.search(r"Requests/sec:\s+(\S+)", output)[1]), requests / (used_s(servers) - begun)
+
+
+def trip_rate(program, way, proxy):
+    """Return the round trips of one connection per second of CPU time of trips.c and the proxy.
+
+    All run on one CPU, which spares the proxy the cost of waking another.
+    """
+    cpu, count = min(os.sched_getaffinity(0)), 1000
+    os.sched_setaffinity(proxy.pid, {cpu})
+    command, begun = ["taskset", "-c", str(cpu), program, "rr", str(count), "1", way], used_s([proxy])
+    subprocess.run(command, stdout=subprocess.DEVNULL, check=True)
+    return 2 * count / (used_s([proxy]) - begun)  # trips.c adds a round to warm up
 
 
 def published(stack, options):
@@ -238,26 +258,48 @@ def published(stack, options):
         print("published: needs haproxy and wrk")
         return
     site = Site(stack, 2)
-    entry, far = site.hosts
     site.network("proxied", "--host-access")
-    site.attach(entry, network="proxied")  # gives the host its own address there, which HAProxy calls from
-    backends = [site.attach(far, "web"), site.attach(far, network="proxied")]
-    reply = {"mode": "http", "port": 8000, "action": "http-request return status 200"}
-    servers = [stack.enter_context(haproxy(end.ns, site.folder / end.name, **reply)) for end in backends]
-    site.create("web", "web", "80:8000", published=["8080:80"])
-    site.wait_ready("web", 1)
-    proxy = {"mode": "tcp", "port": 8081, "action": f"server web {backends[1].ip}:8000"}
-    servers.append(stack.enter_context(haproxy(entry.ns, site.folder / "proxy", **proxy)))
-    ways = [(site.lab.lan, f"http://{entry.address}:{port}/") for port in (8080, 8081)]
-    # The client and the backend share the CPUs with the balancer. No balancer can beat a direct call.
-    ways.append((entry.ns, f"http://{backends[1].ip}:8000/"))
+    site.attach(site.hosts[0], network="proxied")  # gives the host its own address there, for HAProxy
+    for number, where in ((1, "another host"), (0, "the called host")):
+        print(f"The backend is on {where}:")
+        compare_with_haproxy(stack, site, number, options.rounds)
+
+
+def compare_with_haproxy(stack, site, number, rounds):
+    """Publish a backend of the host ``number``, put HAProxy before an equal one, and call the first host."""
+    entry, lan, app = site.hosts[0], site.lab.lan, f"web{number}"
+    ours, theirs = site.attach(site.hosts[number], app), site.attach(site.hosts[number], network="proxied")
+    our_http, their_http, our_trips, their_trips = range(8080 + 4 * number, 8084 + 4 * number)
+
+    def start(ns, mode, port, action):
+        path = site.folder / f"{ns}-{port}"
+        return stack.enter_context(haproxy(ns, path, mode=mode, port=port, action=action))
+
+    servers = [start(end.ns, "http", 8000, "http-request return status 200") for end in (ours, theirs)]
+    servers.append(start(entry.ns, "tcp", their_http, f"server web {theirs.ip}:8000"))
+    proxy = start(entry.ns, "tcp", their_trips, f"server web {theirs.ip}:{TRIPS_PORT}")
+    site.create(app, app, "80:8000", TRIPS_PORT, published=[f"{our_http}:80", f"{our_trips}:{TRIPS_PORT}"])
+    site.wait_ready(app, 1)
+    urls = [(lan, f"http://{entry.address}:{port}/") for port in (our_http, their_http)]
+    if site.hosts[number] is not entry:
+        # The client and the backend share the CPUs with the balancer. No balancer can beat a direct call.
+        urls.append((entry.ns, f"http://{theirs.ip}:8000/"))
+    program, target = trips_program(site.folder), "at least 1.5"
+    ways = [
+        f"{lan},{end.ns},{end.ip},{entry.address},{port}"
+        for end, port in ((ours, our_trips), (theirs, their_trips))
+    ]
     for mode in netfilter_modes(site):
         for what, flags in (("open connections", ()), ("a connection each", ("-H", "Connection: close"))):
-            rounds = [[request_rates(*way, flags, servers) for way in ways] for _ in range(options.rounds)]
+            rates = [[request_rates(*url, flags, servers) for url in urls] for _ in range(rounds)]
             for at, unit in enumerate(("/s", "/CPU s")):
-                ours, theirs, direct = zip(*([rates[at] for rates in each] for each in rounds), strict=True)
-                print_ratio(f"requests, {what}, br_netfilter {mode}", ours, theirs, unit, "at least 1.5")
-                print_ratio("  the limit: the entry host calls the backend", direct, theirs, unit, "none")
+                mine, proxied, *direct = zip(*([rate[at] for rate in each] for each in rates), strict=True)
+                print_ratio(f"requests, {what}, br_netfilter {mode}", mine, proxied, unit, target)
+                for each in direct:
+                    print_ratio("  the limit: the entry host calls the backend", each, proxied, unit, "none")
+        rates = [[trip_rate(program, way, proxy) for way in ways] for _ in range(rounds)]
+        mine, proxied = zip(*rates, strict=True)
+        print_ratio(f"round trips of a minimal client, br_netfilter {mode}", mine, proxied, "/CPU s", target)
 
 
 @contextmanager
@@ -331,11 +373,14 @@ def reaction(stack, options):
     site.serve(healthy)
     server = site.serve(faulty)
     address = site.create("web", "web", "80:8000", check="tcp")
-    took = {"drained backend": [], "sick backend": [], "dead host": []}
+    took = {"drained backend": [], "sick backend": [], "hung backend": [], "dead host": []}
 
     def measure(what, fault):
         site.wait_ready("web", 2)
         took[what].append(seconds_until_avoided(clients, address, healthy, fault))
+
+    def in_faulty(command):
+        wires.ip("netns", "exec", faulty.ns, "nft", command)
 
     def power_off():
         wires.batch(site.lab.lan, [f"link set p{victim.number} nomaster"])
@@ -346,10 +391,12 @@ def reaction(stack, options):
         call(victim, "POST", f"/v1/endpoints/undrain/{faulty.id}", {})
         measure("sick backend", server.close)
         server = site.serve(faulty)
+        measure("hung backend", lambda: in_faulty(HANG))
+        in_faulty("delete table ip hang")
         measure("dead host", power_off)
         wires.batch(site.lab.lan, [f"link set p{victim.number} master {wires.LAN_BRIDGE}"])
         victim.start()
-    for (what, values), target in zip(took.items(), (0.1, 2.5, 5), strict=True):
+    for (what, values), target in zip(took.items(), (0.1, 2.5, 2.5, 5), strict=True):
         show(f"{options.hosts} hosts avoid a {what}", values, "s", f"target: {target}")
 
 

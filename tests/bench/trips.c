@@ -4,7 +4,7 @@
  *
  * Usage: trips udp|tcp|rr COUNT ROUNDS CLIENT,SERVER,ADDRESS...; namespaces by name, ADDRESS the server's, IPv4. A trip is 64
  * bytes there and back (udp, and rr by TCP), or 256 KiB there (tcp).
- * With a fourth field, the client calls that address instead, such as a service's.
+ * With a fourth field, the client calls that address instead, such as a service's, and with a fifth, that port.
  * The pairs take turns; prints a line for each with nanoseconds a trip, ROUNDS of them. */
 #define _GNU_SOURCE
 #include <arpa/inet.h>
@@ -60,6 +60,8 @@ static void connect_pair(struct pair *pair, char *said, int type) {
     if (type == SOCK_STREAM) check(listen(listener, 1), "listen");
     char *called = strtok(NULL, ",");
     check(called && inet_pton(AF_INET, called, &at.sin_addr) != 1, called);
+    char *port = strtok(NULL, ",");
+    if (port) at.sin_port = htons(atoi(port));
     pair->client = socket_in(client, type);
     check(connect(pair->client, (void *)&at, sizeof at), "connect");
     if (type == SOCK_STREAM) {
