@@ -6,15 +6,15 @@ from typing import Literal
 
 import msgspec
 
-from meshd.hosts import queries
 from meshd.model import NetworkId, text_ip
 from meshd.policy import propagation, requests
 from meshd.policy.decide import EGRESS, Policy, decide
-from meshd.policy.enforce import Denied, Enforcer
+from meshd.policy.enforce import Enforcer
 from meshd.policy.examine import Party, selector_for
 from meshd.policy.peers import Role, address_peer, endpoint_peer
 from meshd.policy.records import Policies
 from meshd.policy.selectors import ICMP, OUTSIDE, TCP, UDP, Ports
+from meshd.policy.tables import Denied
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.tables import Tables
 
@@ -57,10 +57,7 @@ async def collect(cluster: Cluster, network: NetworkId | None) -> Denials:
     isolated = [id_ for id_, policy in policies.items() if policy.isolations and network in (None, id_)]
     hosts = {host for id_ in isolated for host in cluster.endpoints.hosts_on(id_)}
     hosts &= propagation.policy_hosts(cluster)
-    answers = await propagation.ask_each(
-        propagation.reachable(cluster, hosts),
-        lambda host: queries.ask(cluster, host, QUERY, network, Denials),
-    )
+    answers = await propagation.ask_each(cluster, hosts, QUERY, network, Denials)
     flows = [flow for each in answers.values() for flow in each.flows]
     warnings = sorted(warning for each in answers.values() for warning in each.warnings)
     if silent := hosts - answers.keys():

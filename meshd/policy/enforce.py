@@ -9,7 +9,7 @@ from meshd.alarms import AlarmKind
 from meshd.dns.server import Resolver
 from meshd.errors import KernelError
 from meshd.feature import Feature
-from meshd.model import Endpoint, Grant, Isolation, Kind, NetworkId, text_id
+from meshd.model import Endpoint, Grant, Isolation, Kind, text_id
 from meshd.plan.elements import Element, Usage
 from meshd.policy.chains import OUTCOMES, OVERFLOW
 from meshd.policy.records import Policies
@@ -17,8 +17,6 @@ from meshd.policy.tables import DENIED_SETS, DIRECTIONS, Denied, PolicyTables, p
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.hooks import Hooks, Job
 from meshd.state.store import Change
-
-__all__ = ["FEATURE", "Denied", "Enforcer"]
 
 REFUSED = AlarmKind("policy-refused", check="policy", fatal=True)
 LOST = AlarmKind("policy-lost", check="policy")
@@ -60,9 +58,8 @@ class Enforcer:
         tables.release_lost()
         self._update_alarms()
         if leaving := set(tables.leaving):
-            for name in leaving - await cluster.reconciler.in_kernel_thread(
-                cluster.kernel.links_exist, leaving
-            ):
+            existing = await cluster.reconciler.in_kernel_thread(cluster.kernel.links_exist, leaving)
+            for name in leaving - existing:
                 tables.port_deleted(name)
         await self._read_counters()
 
@@ -122,10 +119,7 @@ def _hooks(cluster: Cluster) -> Hooks:
     cluster.part(Resolver).listeners.append(tables.set_resolvers)
 
     def endpoint_changed(change: Change) -> None:
-        networks: set[NetworkId] = {
-            e.network for e in (change.former, change.body) if isinstance(e, Endpoint)
-        }
-        for network in networks:
+        for network in {each.network for each in (change.former, change.body) if isinstance(each, Endpoint)}:
             tables.endpoint_changed(change.key.id, network)
 
     def attachment_changed(change: Change) -> None:

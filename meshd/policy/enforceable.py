@@ -5,7 +5,6 @@ import msgspec
 from meshd import shell
 from meshd.alarms import AlarmKind
 from meshd.errors import Conflict
-from meshd.hosts import queries
 from meshd.model import Kind, Network, NetworkId, text_first
 from meshd.policy import propagation, requests
 from meshd.policy.propagation import CAPABILITY
@@ -29,10 +28,8 @@ async def check_isolation(cluster: Cluster, network_id: NetworkId, network: Netw
     action = f"isolate endpoints on {network.name}"
     if network.driver != "bridge":
         capabilities.require(CAPABILITY, cluster.members.values(), cluster.gone(), action)
-    hosts = propagation.reachable(cluster, cluster.endpoints.hosts_on(network_id) & cluster.members.keys())
-    answers = await propagation.ask_each(
-        hosts, lambda host: queries.ask(cluster, host, QUERY, network_id, list[str])
-    )
+    hosts = cluster.endpoints.hosts_on(network_id) & cluster.members.keys()
+    answers = await propagation.ask_each(cluster, hosts, QUERY, network_id, list[str])
     found = sorted(f"{name} on {cluster.host_name(host)}" for host in answers for name in answers[host])
     if found:
         raise Conflict(

@@ -130,15 +130,8 @@ class Scene(NamedTuple):
         for party in self._all_parties(selector):
             peer, policy = party.peer, self.policy
             modes = policy.mode(peer, INGRESS), policy.mode(peer, EGRESS)
-            kind = (
-                peer.role,
-                len(peer.ip),
-                peer.resolver,
-                party.service,
-                policy.selectors.matching(peer),
-                modes,
-            )
-            kinds.setdefault(kind, party)
+            selectors = policy.selectors.matching(peer)
+            kinds.setdefault((peer.role, len(peer.ip), peer.resolver, party.service, selectors, modes), party)
         return [*kinds.values()]
 
     def _all_parties(self, selector: Selector) -> Iterator[Party]:

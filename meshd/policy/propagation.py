@@ -1,6 +1,7 @@
 """Waits until the other hosts enforce a change, so that a command returns only when its effect is real."""
 
 from collections.abc import Awaitable, Callable, Iterable, Sequence
+from contextlib import suppress
 from typing import TypeVar
 
 import msgspec
@@ -29,22 +30,22 @@ HOSTS_NAMED = 5
 _Stamps = list[tuple[int, bytes, int, int]]  # kind, id, and the version's incarnation and counter
 
 
-async def ask_each(hosts: Iterable[HostId], ask: Callable[[HostId], Awaitable[T]]) -> dict[HostId, T]:
-    """Query hosts concurrently, and return the answers of those that gave one in time."""
+async def ask_each(
+    cluster: Cluster, hosts: Iterable[HostId], name: str, question: object, shape: type[T]
+) -> dict[HostId, T]:
+    """Query those of ``hosts`` that are alive, concurrently. Return the answers that arrived in time."""
     answers: dict[HostId, T] = {}
     limiter = trio.CapacityLimiter(HOSTS_AT_ONCE)
 
     async def one(host: HostId) -> None:
         async with limiter:
-            try:
-                with trio.move_on_after(ANSWERS_S):
-                    answers[host] = await ask(host)
-            except Unavailable:
-                pass  # the caller names the hosts that are missing
+            with suppress(Unavailable), trio.move_on_after(ANSWERS_S):  # the caller names the missing hosts
+                answers[host] = await queries.ask(cluster, host, name, question, shape)
 
     async with trio.open_nursery() as nursery:
         for host in hosts:
-            nursery.start_soon(one, host)
+            if host == cluster.me or cluster.members[host].state is State.ALIVE:
+                nursery.start_soon(one, host)
     return answers
 
 
@@ -53,11 +54,6 @@ def policy_hosts(tables: Tables) -> set[HostId]:
     gone = tables.gone()
     old = capabilities.lacking(CAPABILITY, tables.members.values(), gone)
     return (tables.members.keys() - gone - {member.id for member in old}) | {tables.me}
-
-
-def reachable(tables: Tables, hosts: Iterable[HostId]) -> list[HostId]:
-    """Return those of ``hosts`` that are alive, including this host."""
-    return [host for host in hosts if host == tables.me or tables.members[host].state is State.ALIVE]
 
 
 def named(tables: Tables, hosts: Iterable[HostId]) -> str:
@@ -84,9 +80,7 @@ class Rollout:
         cluster = self._cluster
         stamps = [(item.kind, item.id, *item.version[:2]) for item in items if item.kind < FIRST_LOCAL_KIND]
         hosts = (policy_hosts(cluster) if stamps else {cluster.me}) - self._silent
-        answers = await ask_each(
-            reachable(cluster, hosts), lambda host: queries.ask(cluster, host, QUERY, stamps, str)
-        )
+        answers = await ask_each(cluster, hosts, QUERY, stamps, str)
         self._silent |= hosts - answers.keys()
         self._errors |= answers
 

@@ -118,10 +118,8 @@ def unmatched(cluster: Cluster, isolations: Sequence[Isolation]) -> list[str]:
 def _is_on(selector: Selector, scene: Scene) -> bool:
     """Return whether a selector refers to any of a network's endpoints, services, rules or subnets."""
     if selector.form is Form.PREFIX:
-        prefix, subnets = (
-            prefix_of(selector),
-            (ipaddress.ip_network(each.cidr) for each in scene.network.subnets),
-        )
+        prefix = prefix_of(selector)
+        subnets = (ipaddress.ip_network(each.cidr) for each in scene.network.subnets)
         return any(prefix.network_address in each and prefix.broadcast_address in each for each in subnets)
     if selector.form not in (*BY_NAME, Form.LABELS):
         return False

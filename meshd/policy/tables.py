@@ -284,17 +284,7 @@ def parse_denied(found: Mapping[Element, Usage], ports: Mapping[str, EndpointId]
         if (id_ := ports.get(port_of(element))) is not None and usage.packets:
             _, outcome, ip, (number,), *port = key_fields(element, SETS)
             direction, audit = outcome_of(outcome)
-            protocol, age_s = (
-                _PROTOCOLS.get(number, str(number)),
-                SETS[element.set].timeout_s - usage.expires_s,
-            )
-            yield Denied(
-                id_,
-                direction,
-                ip,
-                protocol,
-                int.from_bytes(b"".join(port), "big"),
-                usage.packets,
-                audit,
-                age_s,
-            )
+            protocol = _PROTOCOLS.get(number, str(number))
+            dport = int.from_bytes(b"".join(port), "big")
+            age_s = SETS[element.set].timeout_s - usage.expires_s
+            yield Denied(id_, direction, ip, protocol, dport, usage.packets, audit, age_s)

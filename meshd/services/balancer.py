@@ -62,9 +62,8 @@ class Balancer:
             self._note_udp(id_, {})
         else:
             self._balance(id_, service, self._table.backends(id_))
-        for port in {
-            port for each in (before, service) if each is not None for port in published_ports(each)
-        }:
+        ports = {port for each in (before, service) if each is not None for port in published_ports(each)}
+        for port in ports:
             self.refresh_port(port)
 
     def owner(self, port: HostPort) -> ServiceId | None:
@@ -94,7 +93,7 @@ class Balancer:
     def endpoint_changed(self, id_: EndpointId, before: Endpoint | None) -> None:
         """Follow an endpoint that was added, changed or removed. Its services need a ``refresh`` too."""
         after = self._endpoints.get(id_)
-        if any(each is not None and each.host == self._me for each in (before, after)):
+        if (before is not None and before.host == self._me) or (after is not None and after.host == self._me):
             self._put_local(id_, after)
         if id_ in self._routed_for and before is not None and _place(before) != _place(after):
             for service in list(self._routed_for[id_]):

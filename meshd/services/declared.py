@@ -7,8 +7,6 @@ and the new containers would overwrite each other's settings.
 import re
 from typing import NamedTuple
 
-import msgspec
-
 from meshd import shell
 from meshd.alarms import Alarm, AlarmKind
 from meshd.errors import BadRequest, MeshdError
@@ -104,11 +102,13 @@ class Declared:
 
 def _differences(service: Service, settings: Settings) -> list[str]:
     """Return the flags of `meshctl service update` for the declared settings that the service lacks."""
-    has = msgspec.structs.asdict(service)
     flags = []
-    for field, flag in (("ports", "--port"), ("published", "--publish")):
-        if not {*getattr(settings, field)} <= {*has[field]}:
-            flags += [word for value in getattr(settings, field) for word in (flag, value)]
+    for flag, declared, has in (
+        ("--port", settings.ports, service.ports),
+        ("--publish", settings.published, service.published),
+    ):
+        if not {*declared} <= {*has}:
+            flags += [word for value in declared for word in (flag, value)]
     if settings.check not in ("", service.check):
         flags += ["--check", settings.check]
     if settings.affinity and not service.affinity:

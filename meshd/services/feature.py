@@ -1,6 +1,7 @@
 """Connects services to the daemon: their table, data plane, routes and periodic jobs."""
 
 import functools
+from typing import cast
 
 import msgspec
 
@@ -30,9 +31,11 @@ def _hooks(cluster: Cluster) -> Hooks:
             table.service_changed(known.network, change.key.id, service)
 
     def index_endpoint(change: Change) -> None:
-        before = change.former if isinstance(change.former, Endpoint) else None
-        table.endpoint_changed(change.key.id, before, cluster.endpoints.get(change.key.id))
-        plane.balancer.endpoint_changed(change.key.id, before)
+        if not (table or cluster.served.services or plane.balancer.gone):
+            return  # most hosts have no services, and this runs for every endpoint of the cluster
+        id_, before = change.key.id, cast("Endpoint | None", change.former)
+        table.endpoint_changed(id_, before, cluster.endpoints.get(id_))
+        plane.balancer.endpoint_changed(id_, before)
 
     def index_network(change: Change) -> None:
         table.network_changed(change.key.id)
@@ -43,9 +46,8 @@ def _hooks(cluster: Cluster) -> Hooks:
 
     def index_member(change: Change) -> None:
         host, item = change.key.id, change.item
-        if (item is not None and item.version.counter != Rank.ALIVE and host != cluster.me) != (
-            host in failed
-        ):
+        down = item is not None and item.version.counter != Rank.ALIVE and host != cluster.me
+        if down != (host in failed):
             failed.symmetric_difference_update({host})
             table.set_failed(failed)
 

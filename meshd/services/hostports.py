@@ -1,6 +1,7 @@
 """Finds out whether the ports that a service publishes are free on the hosts."""
 
-from collections.abc import Collection, Iterable
+from collections.abc import Collection
+from contextlib import suppress
 
 import msgspec
 import trio
@@ -10,7 +11,6 @@ from meshd.hosts import queries
 from meshd.model import HostId, Network, Service, text_first
 from meshd.plan.publish import Publication
 from meshd.runtime.cluster import Cluster
-from meshd.runtime.tables import Tables
 from meshd.services.spec import PROTOCOLS, port_maps
 
 QUERY = "service-ports"
@@ -81,11 +81,8 @@ async def check(cluster: Cluster, hosts: Collection[HostId], question: Question)
 
     async def ask(host: HostId) -> None:
         async with limiter:
-            with trio.move_on_after(ANSWERED_WITHIN_S):
-                try:
-                    answers[host] = await queries.ask(cluster, host, QUERY, question, list[Taken])
-                except Unavailable:
-                    return
+            with suppress(Unavailable), trio.move_on_after(ANSWERED_WITHIN_S):
+                answers[host] = await queries.ask(cluster, host, QUERY, question, list[Taken])
 
     async with trio.open_nursery() as nursery:
         for host in alive.intersection(hosts):
@@ -100,10 +97,6 @@ async def check(cluster: Cluster, hosts: Collection[HostId], question: Question)
             f"publish: {text_first(conflicts, NAMED_MAX)}; nothing was changed",
             "choose another host port, or free this one; ss -lntup names the owner of a socket",
         )
-    silent = _names(cluster, set(hosts) - answers.keys())
+    silent = text_first(sorted(map(cluster.host_name, set(hosts) - answers.keys())), NAMED_MAX)
     unchecked = f"the published ports were not checked on {silent}, which did not answer"
     return [f"{unchecked}; meshctl doctor --all reports any conflict later"] if silent else []
-
-
-def _names(tables: Tables, hosts: Iterable[HostId]) -> str:
-    return text_first(sorted(map(tables.host_name, hosts)), NAMED_MAX)

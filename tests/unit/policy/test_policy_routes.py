@@ -12,8 +12,9 @@ from meshd.plan.elements import Element, Usage
 from meshd.policy import enforceable, requests
 from meshd.policy.chains import IN, OUTCOMES
 from meshd.policy.editor import Editor
-from meshd.policy.enforce import Denied, Enforcer
+from meshd.policy.enforce import Enforcer
 from meshd.policy.records import Policies
+from meshd.policy.tables import Denied
 from tests.support.attaching import ask, made
 from tests.support.policy_site import PolicySite
 from tests.support.world import attach
