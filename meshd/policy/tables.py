@@ -258,17 +258,11 @@ class Denied(NamedTuple):
     port: int  # the destination port, or 0
     packets: int
     audit: bool  # the packets were delivered, because the isolation is in audit mode
-    age_s: float  # seconds since the last of these packets
 
 
 DENIED_SETS = ("denied4", "denied6", "denied_portless4", "denied_portless6")
 _PROTOCOLS = {1: "icmp", 6: "tcp", 17: "udp", 58: "icmp", 132: "sctp"}
 _OUTCOME_OF = {number: (DIRECTIONS[way], audit) for (way, audit), number in OUTCOMES.items()}
-
-
-def outcome_of(field: bytes) -> tuple[str, bool]:
-    """Return the direction of denied packets and whether they were only audited, given their class field."""
-    return _OUTCOME_OF[int.from_bytes(field, sys.byteorder)]
 
 
 def port_of(element: Element) -> str:
@@ -283,8 +277,7 @@ def parse_denied(found: Mapping[Element, Usage], ports: Mapping[str, EndpointId]
     for element, usage in found.items():
         if (id_ := ports.get(port_of(element))) is not None and usage.packets:
             _, outcome, ip, (number,), *port = key_fields(element, SETS)
-            direction, audit = outcome_of(outcome)
+            direction, audit = _OUTCOME_OF[int.from_bytes(outcome, sys.byteorder)]
             protocol = _PROTOCOLS.get(number, str(number))
             dport = int.from_bytes(b"".join(port), "big")
-            age_s = SETS[element.set].timeout_s - usage.expires_s
-            yield Denied(id_, direction, ip, protocol, dport, usage.packets, audit, age_s)
+            yield Denied(id_, direction, ip, protocol, dport, usage.packets, audit)

@@ -262,14 +262,14 @@ async def test_denied_flows_are_named_across_hosts_and_the_suggestions_allow_the
     ip = {endpoint.name: endpoint.ips[0] for endpoint in one.endpoints.values()}
     (sql,) = one.part(Policies).of(one.networks.named("blue")).services["sql"].ips
     visitors = [
-        Denied(id_["web"], "ingress", bytes((192, 0, 2, n)), "tcp", 80, 1, False, 0) for n in range(10, 14)
+        Denied(id_["web"], "ingress", bytes((192, 0, 2, n)), "tcp", 80, 1, False) for n in range(10, 14)
     ]
-    count(monkeypatch, one, Denied(id_["web"], "egress", sql, "tcp", 5432, 7, False, 0), *visitors)
+    count(monkeypatch, one, Denied(id_["web"], "egress", sql, "tcp", 5432, 7, False), *visitors)
     count(
         monkeypatch, two,
-        Denied(id_["db"], "ingress", ip["cache"], "icmp", 0, 9, False, 0),
-        Denied(id_["db"], "ingress", bytes((10, 1, 0, 1)), "udp", 161, 5, False, 0),
-        Denied(id_["db"], "ingress", bytes((10, 1, 0, 77)), "tcp", 22, 3, False, 0),
+        Denied(id_["db"], "ingress", ip["cache"], "icmp", 0, 9, False),
+        Denied(id_["db"], "ingress", bytes((10, 1, 0, 1)), "udp", 161, 5, False),
+        Denied(id_["db"], "ingress", bytes((10, 1, 0, 77)), "tcp", 22, 3, False),
     )  # fmt: skip
     flows = (await site.ok("GET", "policy/denied"))["flows"]
     assert [
