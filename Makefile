@@ -26,12 +26,12 @@ demo: setup  ## run a three-host cluster on this machine and explain each step
 	@$(BIN)/python -m meshctl.lab.demo
 
 quick: setup  ## run the unit tests, except property tests and tests marked slow
-	@$(BIN)/python -m pytest -q -p no:cacheprovider -n 2 --dist loadfile -m 'not slow and not hypothesis' $(or $(ARGS),tests/unit)
+	@$(BIN)/python -m pytest -q -p no:cacheprovider --workers=2 -m 'not slow and not hypothesis' $(or $(ARGS),tests/unit)
 
 # Eight workers keep two cores busy, because lab tests often wait. Files run in the order of their folders, which
 # puts the short unit tests last, so that all workers finish together.
 test: setup  ## run the test suite and print a one-line summary
-	@$(BIN)/python -m pytest -q -p no:cacheprovider -n 8 --dist loadfile --no-loadscope-reorder $(ARGS)
+	@$(BIN)/python -m pytest -q -p no:cacheprovider --workers=8 $(ARGS)
 
 test-platforms: setup  ## run the demo and kernel tests on Debian 13, and on Debian's Linux 6.1 under QEMU
 	@$(BIN)/python -m tests.platforms.suites quick

@@ -16,9 +16,10 @@ from meshctl.setup import private_paths
 from meshd.runtime.worker import Worker
 from tests.platforms import marker
 
+pytest_plugins = ["tests.workers"]
+
 SOAK = os.environ.get("MESHD_SOAK") == "1"
 REAL = os.environ.get("MESHD_REAL") == "1"
-SEEDS = 2
 SOAK_SEEDS = 200
 SOAK_EXAMPLES = 2000
 
@@ -57,15 +58,20 @@ signal.signal(signal.SIGTERM, signal.default_int_handler)
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
         "--seeds",
-        default=f"1-{SOAK_SEEDS if SOAK else SEEDS}",
-        help="what tests with a `seed` argument run with: N, or FIRST-LAST (MESHD_SOAK=1 takes many)",
+        default=f"1-{SOAK_SEEDS}" if SOAK else "",
+        help="the seeds for tests with a `seed` argument: N, or FIRST-LAST",
     )
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    config.addinivalue_line("markers", "seeds(count): run with this many seeds by default, instead of one")
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     own = any("seed" in str(mark.args[0]) for mark in metafunc.definition.iter_markers("parametrize"))
     if "seed" in metafunc.fixturenames and not own:
-        first, _, last = metafunc.config.getoption("--seeds").partition("-")
+        (count,) = metafunc.definition.get_closest_marker("seeds", pytest.mark.seeds(1).mark).args
+        first, _, last = (metafunc.config.getoption("--seeds") or f"1-{count}").partition("-")
         metafunc.parametrize("seed", range(int(first), int(last or first) + 1))
 
 
@@ -86,10 +92,17 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
     marker.check(item)
 
 
-def pytest_collection_finish() -> None:
-    """Let the garbage collector pass over what stays until the end: it took a quarter of the simulations' time."""
-    gc.collect()
-    gc.freeze()
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, object, object]:
+    """Keep the garbage collector away from the imported modules and collected tests, which live until the end."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.collect()
+        gc.freeze()
+        gc.set_threshold(20_000)  # the default of 700 allocations makes it run thousands of times a second
+        gc.enable()
 
 
 @pytest.hookimpl(wrapper=True)

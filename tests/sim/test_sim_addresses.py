@@ -203,6 +203,7 @@ class History:
         self.world.boot(host, seeds=())
 
 
+@pytest.mark.seeds(3)  # every third seed has hosts of the released version
 def test_addresses_are_available_and_unique_in_a_random_history(seed):
     History(seed).run(STEPS)
 

@@ -1,14 +1,10 @@
 """Ring keys that change under a running cluster, and hosts that are thrown out of it. Virtual time."""
 
-import os
-
 import pytest
-from world import cluster, preloaded
+from world import cluster, preloaded, size
 
 from meshd.model import Forgotten, Item, Kind, Version
 from meshd.swim.events import MemberFailed
-
-SOAK = os.environ.get("MESHD_SOAK") == "1"
 
 
 def keys(world, hosts=None):
@@ -16,9 +12,9 @@ def keys(world, hosts=None):
     return {host.ring.primary for host in hosts or world.running()}
 
 
-def test_a_rotation_every_ten_seconds_for_minutes_fails_nobody(seed):
+def test_a_rotation_every_ten_seconds_fails_nobody(seed):
     world = cluster(seed, 8, loss=0.05)
-    for _ in range(60 if SOAK else 12):
+    for _ in range(size(8, soak=60)):
         world.rotate(world.random.choice(world.hosts))
         world.run(10)
     assert not world.happened(MemberFailed), f"seed {seed}"

@@ -3,7 +3,7 @@
 import statistics
 
 import pytest
-from world import cluster
+from world import cluster, size
 
 from meshd.daemon import RESTART_ANNOUNCED_S
 from meshd.model import Kind, Rank
@@ -16,7 +16,7 @@ def trace(world):
     return [(at, n, repr(event)) for at, n, event in world.log]
 
 
-@pytest.mark.parametrize("hosts", [50, pytest.param(100, marks=pytest.mark.long)])
+@pytest.mark.parametrize("hosts", [30, pytest.param(100, marks=pytest.mark.long)])
 def test_many_hosts_that_join_in_one_second_all_see_each_other(hosts):
     world = cluster(1, hosts)
     print(f"\njoin of {hosts}: settled {world.now:.2f} s after the first start, {dict(world.carried)}")
@@ -34,14 +34,14 @@ def test_one_seed_is_one_history(seed):
 
 
 def test_without_loss_nobody_is_ever_suspected(seed):
-    world = cluster(seed, 30, clocks_off_s=5.0)
+    world = cluster(seed, size(15, soak=30), clocks_off_s=5.0)
     began = world.now
     world.run(60)
     assert not world.accused(since=began), f"seed {seed}"
 
 
 def test_under_loss_and_duplication_nobody_is_called_failed(seed):
-    world = cluster(seed, 20, loss=0.1, duplicates=0.1)
+    world = cluster(seed, size(12, soak=20), loss=0.1, duplicates=0.1)
     world.run(60)
     assert not world.happened(MemberFailed), f"seed {seed}"
     world.loss = world.duplicates = 0.0
@@ -49,10 +49,10 @@ def test_under_loss_and_duplication_nobody_is_called_failed(seed):
 
 
 def test_a_crash_is_known_to_all_soon():
-    world = cluster(1, 40)
+    world = cluster(1, size(20, soak=40))
     took = []
-    for round_ in range(15):
-        victim = world.hosts[1 + world.random.randrange(39)]
+    for round_ in range(size(5, soak=15)):
+        victim = world.random.choice(world.hosts[1:])
         world.run(world.random.random())
         world.crash(victim)
         took.append(world.run_until(lambda v=victim: world.all_see(v, "failed"), DETECTED_S, 0.01))
@@ -61,7 +61,7 @@ def test_a_crash_is_known_to_all_soon():
         world.run_until(world.all_alive, 10)
     took.sort()
     print(
-        f"\ncrash known to all of 40: median {statistics.median(took):.2f} s, "
+        f"\ncrash known to all of {len(world.hosts)}: median {statistics.median(took):.2f} s, "
         f"worst of {len(took)} {took[-1]:.2f} s of virtual time"
     )
 
@@ -131,7 +131,7 @@ def test_a_partition_splits_the_view_and_heals_unaided(seed):
     )
     world.write(left[1], "-left")
     world.write(right[1], "-right")
-    world.run(120)
+    world.run(size(60, soak=120))
     world.heal()
     took = world.run_until(lambda: world.all_alive() and world.converged(), 30)
     print(f"\nseed {seed}: merged {took:.2f} s after the partition healed")

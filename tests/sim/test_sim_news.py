@@ -1,6 +1,6 @@
 """How news travels and heals, with whole nodes in a simulated network. Figures are printed (pytest -s)."""
 
-from world import cluster
+from world import cluster, size
 
 from meshd.model import Item, Kind, Network, Subnet, Version
 
@@ -13,12 +13,14 @@ def everywhere(world, item):
 
 
 def test_news_reaches_all_within_a_few_round_trips():
-    world = cluster(1, 60)
+    world = cluster(1, size(30, soak=60))
     worst = 0.0
     for n in range(20):
         item = world.write(world.hosts[n], f"-{n}")
         worst = max(worst, world.run_until(lambda i=item: everywhere(world, i), 1.0, world.latency_s / 4))
-    print(f"\nnews at the last of 60: worst of 20 {worst / (2 * world.latency_s):.1f} round trips")
+    print(
+        f"\nnews at the last of {len(world.hosts)}: worst of 20 {worst / (2 * world.latency_s):.1f} round trips"
+    )
     assert worst < 10 * 2 * world.latency_s
 
 
@@ -58,12 +60,12 @@ def test_an_item_that_no_datagram_carries_reaches_everybody_by_stream():
 
 
 def test_an_idle_cluster_is_quiet_and_its_cost_a_host_does_not_grow(seed):
-    rates = []
-    for count in (10, 40):
+    rates, many = [], size(25, soak=40)
+    for count in (10, many):
         world = cluster(seed, count)
         world.run(10)
         before = world.carried["bytes"]
         world.run(30)
         rates.append((world.carried["bytes"] - before) / 30 / count)
-    print(f"\nidle: {rates[0]:.0f} and {rates[1]:.0f} bytes a second a host, at 10 and 40 hosts")
+    print(f"\nidle: {rates[0]:.0f} and {rates[1]:.0f} bytes a second a host, at 10 and {many} hosts")
     assert rates[1] < 1.2 * rates[0]

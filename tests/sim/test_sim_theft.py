@@ -18,6 +18,7 @@ SOAK = os.environ.get("MESHD_SOAK") == "1"
 STEPS = 40
 
 
+@pytest.mark.seeds(2)
 def test_the_guarantees_hold_in_a_random_history(seed):
     Theft(seed).run(2 * STEPS if SOAK and seed % 4 < 2 else STEPS)
 

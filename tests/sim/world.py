@@ -10,6 +10,7 @@ import contextlib
 import heapq
 import itertools
 import math
+import os
 from collections import Counter
 from random import Random
 
@@ -36,6 +37,7 @@ from meshd.wire import hostkeys, rolls
 from meshd.wire.keys import Keyring, RingKey
 from meshd.wire.proofs import Signer
 
+SOAK = os.environ.get("MESHD_SOAK") == "1"
 WALL_S = 1_800_000_000.0
 STREAM_TIMEOUT_S = 3.0
 RING = Keyring((RingKey(1, b"k" * 32),))
@@ -397,6 +399,11 @@ class World:
         """Numbers of hosts that anybody suspected or called failed."""
         number = {host.id: host.n for host in self.hosts}
         return {number[event.id] for _, _, event in self.happened((MemberSuspect, MemberFailed), since)}
+
+
+def size(usual, soak):
+    """Return the number of hosts or rounds for `make test`, or the larger one for `make soak`."""
+    return soak if SOAK else usual
 
 
 def preloaded(seed, count, **faults):

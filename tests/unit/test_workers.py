@@ -1,0 +1,60 @@
+"""`pytest --workers` (tests/workers.py) hides no failure, and tears fixtures down when it is interrupted."""
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+pytestmark = pytest.mark.slow
+
+FIXTURE = """
+import os, pathlib, signal, time, pytest
+
+@pytest.fixture(scope="session")
+def resource():
+    yield
+    pathlib.Path("released").touch()
+"""
+
+
+def run(folder, **files):
+    for name, text in files.items():
+        (folder / f"test_{name}.py").write_text(FIXTURE + text)
+    return subprocess.run(
+        [sys.executable, "-m", "pytest", "-q", "-p", "tests.workers", "--workers=2", "--basetemp=temporary"],
+        cwd=folder,
+        env={"PYTHONPATH": str(Path(__file__).parents[2]), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"},
+        capture_output=True,
+        text=True,
+        check=False,
+        timeout=120,
+    )
+
+
+def test_failures_and_crashes_are_reported_and_the_other_files_still_run(tmp_path):
+    done = run(
+        tmp_path,
+        a="def test_crashes(): os._exit(0)",
+        b="def test_fails(): print('a clue'); assert 1 + 1 == 3",
+        c="def test_passes(resource): pass",
+    )
+    assert done.returncode == pytest.ExitCode.TESTS_FAILED
+    for expected in (
+        "test_a.py::test_crashes - the worker exited",
+        "(1 + 1) == 3",
+        "call ---",
+        "2 failed, 1 passed",
+    ):
+        assert expected in done.stdout
+    assert (tmp_path / "released").exists()
+
+
+def test_an_interrupt_reaches_the_workers_and_waits_for_their_teardown(tmp_path):
+    done = run(
+        tmp_path,
+        a="def test_interrupts(resource): os.kill(os.getppid(), signal.SIGINT); time.sleep(100)",
+        b="def test_passes(): pass",
+    )
+    assert done.returncode == pytest.ExitCode.INTERRUPTED
+    assert (tmp_path / "released").exists()

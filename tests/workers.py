@@ -1,0 +1,157 @@
+"""``pytest --workers N`` collects the tests once, then forks N processes that each run one file at a time.
+
+Collecting takes 6 to 16 seconds of CPU, which pytest-xdist would spend again in every worker. Files are handed out
+in the order of collection. The tests of a file share a worker, and so their module-scoped fixtures.
+"""
+
+import multiprocessing
+import os
+import signal
+from collections import deque
+from contextlib import suppress
+from multiprocessing.connection import wait
+
+import pytest
+
+
+def pytest_addoption(parser):
+    parser.addoption("--workers", type=int, default=0, metavar="N", help="run N test files at a time")
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtestloop(session):
+    by_path = {}
+    for item in session.items:
+        by_path.setdefault(item.path, []).append(item)
+    files = list(by_path.values())
+    count = min(session.config.option.workers, len(files))
+    if count < 2 or session.testsfailed or session.config.option.collectonly:
+        return None  # pytest's own loop takes over
+
+    workers = {}
+    try:
+        for _ in range(count):
+            worker = Worker(session, files, list(workers))
+            workers[worker.connection] = worker
+        distribute(session, files, workers)
+    finally:
+        for worker in workers.values():
+            worker.interrupt()
+        for worker in workers.values():
+            worker.process.join()
+    if session.shouldfail:
+        raise session.Failed(session.shouldfail)
+    return True
+
+
+def distribute(session, files, workers):
+    """Hand out the files and log the workers' reports, until all workers have exited."""
+    waiting = deque(range(len(files)))
+    while workers:
+        for connection in wait(list(workers)):
+            worker = workers[connection]
+            try:
+                reports = connection.recv()
+            except (EOFError, ConnectionError):
+                workers.pop(connection).finish()
+                continue
+            if reports:
+                worker.log(reports)
+                continue
+            number = waiting.popleft() if waiting and not session.shouldfail else None
+            worker.assign(number)
+
+
+class Worker:
+    """The main process's handle on a worker."""
+
+    def __init__(self, session, files, other_connections):
+        self._config, self._files = session.config, files
+        self._pending = deque()  # the assigned tests that have not been reported yet
+        self._last = session.items[0]  # the test that is blamed if the worker fails between tests
+        self.connection, theirs = multiprocessing.Pipe()
+        folder = self._config._tmp_path_factory.mktemp("worker")
+        arguments = session, files, theirs, folder, [self.connection, *other_connections]
+        self.process = multiprocessing.get_context("fork").Process(target=work, args=arguments)
+        with theirs:
+            self.process.start()
+
+    def assign(self, number):
+        """Make the worker run the file with this index, or exit if it is None."""
+        self._pending = deque(() if number is None else self._files[number])
+        with suppress(ConnectionError):  # the next recv() notices
+            self.connection.send(number)
+
+    def log(self, reports):
+        """Log the serialized reports of the worker's next test."""
+        self._last = self._pending.popleft()
+        hook = self._config.hook
+        self._log([hook.pytest_report_from_serializable(config=self._config, data=data) for data in reports])
+
+    def finish(self):
+        """Reap the worker, and report a failure unless it exited normally."""
+        self.connection.close()
+        self.process.join()
+        if self.process.exitcode or self._pending:
+            item = self._last = self._pending[0] if self._pending else self._last
+            text = f"the worker exited with status {self.process.exitcode}; the rest of this file was not run"
+            self._log([pytest.TestReport(item.nodeid, item.location, {}, "failed", text, "call")])
+
+    def interrupt(self):
+        """Make the worker tear down its fixtures and exit."""
+        if self.process.is_alive():
+            os.kill(self.process.pid, signal.SIGINT)
+
+    def _log(self, reports):
+        hook, where = self._config.hook, {"nodeid": self._last.nodeid, "location": self._last.location}
+        hook.pytest_runtest_logstart(**where)
+        for report in reports:
+            hook.pytest_runtest_logreport(report=report)
+        hook.pytest_runtest_logfinish(**where)
+
+
+class Recorder:
+    """A plugin that keeps the reports of the running test."""
+
+    def __init__(self, config):
+        self._config = config
+        self.reports = []
+
+    def pytest_runtest_logreport(self, report):
+        self.reports.append(
+            self._config.hook.pytest_report_to_serializable(config=self._config, report=report)
+        )
+
+
+def work(session, files, connection, folder, inherited_connections):
+    """Run files in a worker. It sends each test's reports, and an empty list to ask for the next file."""
+    # Ctrl-C must arrive only once, through the main process: a second interrupt would abort the teardown.
+    os.setpgid(0, 0)
+    for inherited in inherited_connections:
+        inherited.close()
+    config = session.config
+    config._tmp_path_factory._basetemp = folder
+    capture = config.pluginmanager.getplugin("capturemanager")
+    capture.stop_global_capturing()  # its temporary files are shared with the other workers
+    with open(os.devnull, "wb") as nowhere:
+        os.dup2(nowhere.fileno(), 1)  # only the main process prints progress
+    capture.start_global_capturing()
+    capture.suspend_global_capture()
+    recorder = Recorder(config)
+    config.pluginmanager.register(recorder)
+
+    try:
+        with suppress(KeyboardInterrupt, EOFError, ConnectionError):
+            connection.send([])
+            while (number := connection.recv()) is not None:
+                tests = files[number]
+                # With the session as the next item, pytest tears down all but the session-scoped fixtures.
+                for item, following in zip(tests, [*tests[1:], session], strict=True):
+                    config.hook.pytest_runtest_protocol(item=item, nextitem=following)
+                    connection.send(recorder.reports)
+                    recorder.reports = []
+                    if session.shouldfail:
+                        break
+                connection.send([])
+    finally:
+        session._setupstate.teardown_exact(None)
