@@ -17,6 +17,9 @@ from tests.kernel.onehost import Site
 CLONE_NEWNET = 0x40000000
 ROOT = Path(__file__).resolve().parents[2]
 
+NETLINK_TOOLS = ("ip", "bridge", "nft", "ping")
+"""Programs that need no private /sys, and so no `ip netns exec`, which would double their cost."""
+
 pytestmark = pytest.mark.kernel
 
 
@@ -48,9 +51,12 @@ class Netns:
         return self._thread.submit(function, *args).result()
 
     def run(self, *command, check=True, **more):
-        done = subprocess.run(
-            ["ip", "netns", "exec", self.name, *command], capture_output=True, text=True, check=False, **more
-        )
+        options = {"capture_output": True, "text": True, "check": False, **more}
+        if command[0] in NETLINK_TOOLS and "netns" not in command:
+            with concurrent.futures.ThreadPoolExecutor(1, initializer=self._enter) as thread:
+                done = thread.submit(subprocess.run, command, **options).result()
+        else:
+            done = subprocess.run(["ip", "netns", "exec", self.name, *command], **options)
         assert not check or done.returncode == 0, f"{command}: {done.stdout}{done.stderr}"
         return done
 
