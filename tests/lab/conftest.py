@@ -28,19 +28,37 @@ def _tools() -> None:
         pytest.fail(f"not installed: {', '.join(missing)}; make setup installs them")
 
 
-@pytest.fixture(scope="session", autouse=True)
-def _programs_are_forked() -> Iterator[None]:
+@pytest.hookimpl(wrapper=True)
+def pytest_runtestloop(session: pytest.Session) -> Generator[None, object, object]:
+    """Start the fork servers before the workers, which then share them."""
     normally = any(os.environ.get(name) == "1" for name in ("MESHD_NO_FORK", "MESHD_REAL", "MESHD_SOAK"))
-    with nullcontext() if normally else forked.programs():
-        yield
+    needed = any(item.get_closest_marker("lab") for item in session.items)
+    with forked.programs() if needed and not normally else nullcontext():
+        return (yield)
 
 
-@pytest.fixture(scope="module")
-def lab3(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Lab]:
-    """Three hosts, one cluster. Its folder is closed to other users, as a clone in somebody's home is."""
-    lab = Lab.up(3, tmp_path_factory.mktemp("lab3") / "lab")
-    yield lab
-    lab.down()
+def _lab_fixture(hosts: int):
+    @pytest.fixture(scope="module", name=f"lab{hosts}")
+    def lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Lab]:
+        """A cluster that a file's tests share. Its folder is closed to other users, as a home directory is."""
+        made = Lab.up(hosts, tmp_path_factory.mktemp(f"lab{hosts}") / "lab")
+        yield made
+        made.down()
+
+    return lab
+
+
+lab1, lab2, lab3 = map(_lab_fixture, (1, 2, 3))
+
+
+def _lab_name(request: pytest.FixtureRequest) -> str | None:
+    return next((name for name in ("lab1", "lab2", "lab3") if name in request.fixturenames), None)
+
+
+@pytest.fixture
+def shared_lab(request: pytest.FixtureRequest) -> Lab:
+    """Whichever of ``lab1``, ``lab2`` and ``lab3`` the test uses; ``lab3`` if it names none."""
+    return request.getfixturevalue(_lab_name(request) or "lab3")
 
 
 @pytest.hookimpl(wrapper=True)
@@ -58,24 +76,25 @@ def pytest_runtest_makereport(
 
 @pytest.fixture(autouse=True)
 def _every_kernel_is_as_desired_afterwards(request: pytest.FixtureRequest) -> Iterator[None]:
+    shared = _lab_name(request) or "shared_lab" in request.fixturenames
+    hosts = request.getfixturevalue("shared_lab").hosts if shared else []
     yield
-    if "lab3" in request.fixturenames:
-        for host in request.getfixturevalue("lab3").hosts:
-            if host.alive:
-                host.wait_in_sync()
+    for host in hosts:
+        if host.alive:
+            host.wait_in_sync()
 
 
 _numbers = itertools.count(1)
 
 
 @pytest.fixture
-def attach(lab3: Lab) -> Iterator[Attach]:
+def attach(shared_lab: Lab) -> Iterator[Attach]:
     """Attach a fresh namespace: ``attach(host, network, *flags)``; detached again after the test."""
     made: list[tuple[str, Attached]] = []
 
     def attach_one(host: Host, network: str, *flags: str) -> Attached:
         name = f"e{next(_numbers)}"
-        ns = lab3.container(name)
+        ns = shared_lab.container(name)
         naming = () if "--name" in flags else ("--name", name)
         endpoint = host.json("attach", network, "--netns", f"/run/netns/{ns}", *naming, *flags)
         attached = Attached(host, ns, endpoint)
@@ -83,7 +102,7 @@ def attach(lab3: Lab) -> Iterator[Attach]:
         return attached
 
     yield attach_one
-    for host in lab3.hosts:
+    for host in shared_lab.hosts:
         if host.alive:
             host.wait_in_sync()
 
@@ -98,7 +117,7 @@ def attach(lab3: Lab) -> Iterator[Attach]:
 
 
 @pytest.fixture
-def new_network(lab3: Lab) -> Iterator[NewNetwork]:
+def new_network(shared_lab: Lab) -> Iterator[NewNetwork]:
     """Create a network on a host, wait until all live hosts know it; removed after the test.
 
     ``new_network(*flags, host=..., name=...)`` returns its name.
@@ -106,11 +125,11 @@ def new_network(lab3: Lab) -> Iterator[NewNetwork]:
     made: list[tuple[Host, str]] = []
 
     def create(*flags: str, host: Host | None = None, name: str = "") -> str:
-        creator = host or lab3.hosts[0]
+        creator = host or shared_lab.hosts[0]
         name = name or f"net{next(_numbers)}"
         creator.json("network", "create", name, *flags)
         made.append((creator, name))
-        everywhere = lab3.hosts if "bridge" not in flags else [creator]
+        everywhere = shared_lab.hosts if "bridge" not in flags else [creator]
         for other in everywhere:
             if other.alive:
                 other.wait_network(name)
@@ -132,8 +151,18 @@ def overlay(new_network: NewNetwork) -> str:
 @pytest.fixture
 def trio_of_endpoints(lab3: Lab, overlay: str, attach: Attach) -> list[Attached]:
     """One endpoint on each host of one overlay, whose rows all hosts have."""
+    return _attach_everywhere(lab3, overlay, attach)
+
+
+@pytest.fixture
+def pair_of_endpoints(lab2: Lab, overlay: str, attach: Attach) -> list[Attached]:
+    """The same on two hosts."""
+    return _attach_everywhere(lab2, overlay, attach)
+
+
+def _attach_everywhere(lab: Lab, network: str, attach: Attach) -> list[Attached]:
     with ThreadPoolExecutor() as pool:
-        attached = list(pool.map(lambda host: attach(host, overlay), lab3.hosts))
-    for host in lab3.hosts:
+        attached = list(pool.map(lambda host: attach(host, network), lab.hosts))
+    for host in lab.hosts:
         host.wait_rows(*(one.mac for one in attached))
     return attached

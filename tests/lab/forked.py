@@ -3,7 +3,7 @@
 Imports are most of the cost of either, and the lab tests start hundreds of daemons and thousands of commands.
 A forked daemon has the same namespaces, mounts, user and capabilities as any other. These start normally:
 
-- a daemon with its own package, mounts or service manager;
+- a daemon with its own package, or with variables for the Python interpreter;
 - the commands in NOT_FORKED, and anything started with ``host.run``;
 - everything in `make test-real` and `make soak`, or if MESHD_NO_FORK=1.
 """
@@ -54,7 +54,7 @@ class Child:
 
 
 class Server:
-    """A running forkserver.py. Any thread may call ``fork``."""
+    """A running forkserver.py. Any thread or worker may call ``fork``."""
 
     def __init__(self, program):
         self._requests, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
@@ -67,12 +67,13 @@ class Server:
         self._requests.close()
         self._process.wait()
 
-    def fork(self, argv, environment, out, err, *, beside, uid=0):
+    def fork(self, argv, environment, out, err, *, beside, uid=0, sockets=()):
         """Run the program in the namespaces of the process ``beside``."""
         request = json.dumps({"argv": argv, "environment": environment, "beside": beside, "uid": uid})
         report, their_end = os.pipe()
         with open(their_end, "wb"):
-            socket.send_fds(self._requests, [request.encode()], [out.fileno(), err.fileno(), their_end])
+            fds = [out.fileno(), err.fileno(), their_end, *(each.fileno() for each in sockets)]
+            socket.send_fds(self._requests, [request.encode()], fds)
         return Child(report)
 
 
@@ -85,9 +86,9 @@ def run_command(server, host, args):
         return subprocess.CompletedProcess(args, status, out.read(), err.read())
 
 
-def start_daemon(server, keeper, host_dir, config, log):
+def start_daemon(server, keeper, host_dir, config, log, mounts, manager):
     """Let the lab's own command set up the mounts, and fork the daemon into them."""
-    command = daemon._command(keeper, host_dir, config, {}, Path(meshd.__file__).parent)
+    command = daemon._command(keeper, host_dir, config, mounts, Path(meshd.__file__).parent)
     hold = [*command[: command.index("setpriv")], "sh", "-c", "echo; read _"]
     environment = {"PATH": "/usr/sbin:/usr/bin:/sbin:/bin", "LANG": "C.UTF-8", "PYTHONDONTWRITEBYTECODE": "1"}
     with (
@@ -99,7 +100,9 @@ def start_daemon(server, keeper, host_dir, config, log):
         if not holder.stdout.readline():
             raise Failed(f"the daemon's mounts could not be set up: {daemon.tail(log)}")
         argv = ["meshd", "--config", str(config)]
-        return server.fork(argv, environment, output, output, beside=holder.pid, uid=LAB_UID)
+        environment |= {**manager.environment, "LISTEN_FDNAMES": ":".join(manager.sockets)}
+        sockets = manager.sockets.values()
+        return server.fork(argv, environment, output, output, beside=holder.pid, uid=LAB_UID, sockets=sockets)
 
 
 @contextmanager
@@ -115,10 +118,13 @@ def programs():
         def meshctl(host, *args):
             return normal_meshctl(host, *args) if NOT_FORKED & {*args} else run_command(commands, host, args)
 
-        def start(keeper, host_dir, config, log, **special):
-            if any(special.values()):
-                return normal_start(keeper, host_dir, config, log, **special)
-            return start_daemon(daemons[ord(host_dir.name[-1]) % 2], keeper, host_dir, config, log)
+        def start(keeper, host_dir, config, log, *, mounts, package=None, manager=None):
+            if package or (manager and any(name.startswith("PYTHON") for name in manager.environment)):
+                return normal_start(
+                    keeper, host_dir, config, log, mounts=mounts, package=package, manager=manager
+                )
+            server = daemons[ord(host_dir.name[-1]) % 2]
+            return start_daemon(server, keeper, host_dir, config, log, mounts, manager or daemon.Manager())
 
         patch = stack.enter_context(pytest.MonkeyPatch.context())
         patch.setattr(Host, "meshctl", meshctl)

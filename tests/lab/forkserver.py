@@ -1,11 +1,12 @@
 """A program that imports meshctl or meshd once, and then runs it in a forked child for each request.
 
 Its argument is "meshctl" or "meshd". Its standard input is a socket on which each message is a request: JSON,
-and the descriptors for standard output, standard error and a report. The report has two lines: the child's pid
-once it has entered the namespaces, and its exit status. forked.py is the client.
+and the descriptors for standard output, standard error, a report, and any sockets that systemd would pass. The
+report has two lines: the child's pid once it has entered the namespaces, and its exit status. forked.py is the client.
 """
 
 import ctypes
+import fcntl
 import gc
 import importlib
 import json
@@ -19,6 +20,15 @@ from pathlib import Path
 
 REQUEST_BYTES = 1 << 17
 COMMAND_S = 60
+MAX_FDS = 16
+IMPORTED_LATE = (
+    "pyroute2",
+    "meshctl.lab.cluster",
+    "meshd.endpoints.steps",
+    "cryptography.hazmat.primitives.asymmetric.ed25519",
+    "cryptography.hazmat.backends.openssl.backend",
+)
+"""Slow imports that `init`, `join` and `attach` make on first use."""
 
 CAP_NET_ADMIN = 12
 CAPABILITY_VERSION_3 = 0x20080522
@@ -38,22 +48,14 @@ def prctl(*args):
 
 
 def load_meshctl():
-    sys.modules["ssl"] = None  # as meshctl/__main__.py does
     from meshctl import main
 
-    for module, _ in main.COMMANDS.values():
-        importlib.import_module(f"meshctl.{module}")
+    for module in (*(f"meshctl.{module}" for module, _ in main.COMMANDS.values()), *IMPORTED_LATE):
+        importlib.import_module(module)
 
     def run():
         signal.alarm(COMMAND_S)
-        status = 0
-        try:
-            main.main()
-        except SystemExit as end:
-            status = end.code or 0
-        sys.stdout.flush()
-        sys.stderr.flush()
-        os._exit(status)  # shutting the interpreter down would take longer than the command
+        main.main()
 
     return run
 
@@ -61,6 +63,7 @@ def load_meshctl():
 def load_meshd():
     sys.modules["rich"] = None  # hidden from the daemon, see meshctl/lab/daemon.py
     importlib.import_module("meshd.daemon")
+    importlib.import_module("cryptography.hazmat.backends.openssl.backend")
     return importlib.import_module("meshd.__main__").main
 
 
@@ -100,7 +103,7 @@ def prepare(request, out, err):
 
 
 def serve():
-    """Serve requests until the socket is closed. Return True in each child, and False in the server."""
+    """Serve requests until the socket is closed. Return the passed sockets in a child, and None in the server."""
     children = {}  # pidfd -> pid and report
     with socket.socket(fileno=os.dup(0)) as requests:
         while True:
@@ -113,10 +116,10 @@ def serve():
                 os.close(pidfd)
             if requests not in ready:
                 continue
-            request, fds, *_ = socket.recv_fds(requests, REQUEST_BYTES, 3)
+            request, fds, *_ = socket.recv_fds(requests, REQUEST_BYTES, MAX_FDS)
             if not request:
-                return False
-            out, err, report = fds
+                return None
+            out, err, report, *sockets = fds
             if (pid := os.fork()) == 0:
                 for pidfd, (_, other_report) in children.items():
                     os.close(pidfd)
@@ -126,10 +129,32 @@ def serve():
                 finally:
                     os.write(report, b"%d\n" % os.getpid())
                     os.close(report)
-                return True
+                return sockets
             children[os.pidfd_open(pid)] = pid, report
-            os.close(out)
-            os.close(err)
+            for fd in (out, err, *sockets):
+                os.close(fd)
+
+
+def pass_sockets(sockets):
+    """Move the sockets to the descriptors 3, 4, ..., as systemd does (sd_listen_fds(3))."""
+    copies = [fcntl.fcntl(fd, fcntl.F_DUPFD, 3 + MAX_FDS) for fd in sockets]
+    for fd in sockets:
+        os.close(fd)
+    for number, fd in enumerate(copies, start=3):
+        os.dup2(fd, number)
+        os.close(fd)
+    if sockets:
+        os.environ.update(LISTEN_PID=str(os.getpid()), LISTEN_FDS=str(len(sockets)))
+
+
+def run_and_exit(program):
+    try:
+        status = program()
+    except SystemExit as end:
+        status = end.code
+    sys.stdout.flush()
+    sys.stderr.flush()
+    os._exit(status or 0)  # shutting the interpreter down would take longer than most commands
 
 
 if __name__ == "__main__":
@@ -137,5 +162,6 @@ if __name__ == "__main__":
     program = {"meshctl": load_meshctl, "meshd": load_meshd}[sys.argv[1]]()
     gc.freeze()
     gc.enable()
-    if serve():
-        sys.exit(program())
+    if (passed := serve()) is not None:
+        pass_sockets(passed)
+        run_and_exit(program)

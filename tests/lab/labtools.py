@@ -1,5 +1,6 @@
 """What the lab's tests share: an endpoint's namespace as a value, pings over every family."""
 
+import compileall
 import itertools
 import os
 import re
@@ -121,6 +122,7 @@ def released_package(lab: Lab, commit: str = RELEASED) -> Iterator[Path]:
     folder = ROOT / f"released-{lab.id}"
     try:
         unpack_released(folder, "meshd", "cli", commit=commit)
+        compileall.compile_dir(folder / "meshd", quiet=1)  # the daemons' user cannot cache bytecode here
         yield folder / "meshd"
     finally:
         shutil.rmtree(folder, ignore_errors=True)

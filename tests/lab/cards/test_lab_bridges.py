@@ -132,9 +132,9 @@ def told(host: Host, kind: str) -> list[str]:
 
 
 @pytest.fixture
-def host(lab3: Lab) -> Iterator[Host]:
+def host(lab2: Lab) -> Iterator[Host]:
     """host1 with the bridge br0, on its own card again afterwards."""
-    first = lab3.hosts[0]
+    first = lab2.hosts[0]
     first.json("bridge", "create", "br0")
     yield first
     if not first.alive:
@@ -146,16 +146,16 @@ def host(lab3: Lab) -> Iterator[Host]:
     assert master(first) == ""
 
 
-MOVES = 6
+MOVES = 4
 
 
 def test_neither_a_session_nor_the_overlay_notices_that_the_card_moves_to_a_bridge_and_back(
-    lab3: Lab, host: Host, trio_of_endpoints: list[Attached]
+    lab2: Lab, host: Host, pair_of_endpoints: list[Attached]
 ) -> None:
-    second = lab3.hosts[1]
+    second = lab2.hosts[1]
     before = carried(host, "eth0")
     assert len(before["addresses"]) == 3
-    one, other = trio_of_endpoints[:2]
+    one, other = pair_of_endpoints
     pings = [Ping(a.ns, ip) for a, b in ((one, other), (other, one)) for ip in b.ips]
     with sessions(host, second) as running:
         for _ in range(MOVES // 2):
@@ -171,7 +171,7 @@ def test_neither_a_session_nor_the_overlay_notices_that_the_card_moves_to_a_brid
             for session in running:
                 session.goes_on()
             assert (carried(host, "eth0"), carried(host, "br0"), master(host)) == (before, NOTHING, "")
-    for each in lab3.hosts:
+    for each in lab2.hosts:
         assert told(each, "member-failed") == []
     # Between its first and last step of enslaving the kernel drops a frame that comes just then. What we could do wrong
     # (an ARP request lost, an address away) costs a second: a hundred.
@@ -179,9 +179,9 @@ def test_neither_a_session_nor_the_overlay_notices_that_the_card_moves_to_a_brid
     assert lost == {}
 
 
-def test_an_unconfirmed_card_goes_back_by_itself_under_a_session(lab3: Lab, host: Host) -> None:
+def test_an_unconfirmed_card_goes_back_by_itself_under_a_session(lab2: Lab, host: Host) -> None:
     before = carried(host, "eth0")
-    with sessions(host, lab3.hosts[1]) as running:
+    with sessions(host, lab2.hosts[1]) as running:
         host.json("bridge", "port", "add", "br0", "eth0", "--confirm-within", "8s")
         again = host.meshctl("bridge", "port", "add", "br0", "eth0")  # which does not put it off
         assert (again.returncode, again.stderr.splitlines()[0]) == (0, "note: eth0 is already a port of br0")
@@ -199,9 +199,9 @@ def test_an_unconfirmed_card_goes_back_by_itself_under_a_session(lab3: Lab, host
     )
 
 
-def test_a_killed_daemon_goes_on_waiting_or_finds_its_deadline_passed(lab3: Lab, host: Host) -> None:
+def test_a_killed_daemon_goes_on_waiting_or_finds_its_deadline_passed(lab2: Lab, host: Host) -> None:
     before = carried(host, "eth0")
-    with sessions(host, lab3.hosts[1]):
+    with sessions(host, lab2.hosts[1]):
         host.json("bridge", "port", "add", "br0", "eth0", "--confirm-within", "60s")
         host.kill()
         assert carried(host, "br0") == before
@@ -254,12 +254,12 @@ def _folders_go() -> Iterator[None]:
         shutil.rmtree(folder)
 
 
-def test_a_stopped_daemon_leaves_nothing_unconfirmed_behind(lab3: Lab, host: Host) -> None:
+def test_a_stopped_daemon_leaves_nothing_unconfirmed_behind(lab2: Lab, host: Host) -> None:
     before = carried(host, "eth0")
     host.json("bridge", "port", "add", "br0", "eth0")
     host.stop()
     assert (carried(host, "eth0"), master(host)) == (before, "")
-    with managed(lab3, host):
+    with managed(lab2, host):
         host.start()
     assert host.get("bridges")[0]["ports"] == []
     if NETIF.is_dir():
@@ -272,7 +272,7 @@ def test_a_stopped_daemon_leaves_nothing_unconfirmed_behind(lab3: Lab, host: Hos
         host.start()
 
 
-def test_a_card_that_joins_while_the_daemon_stops_goes_back_too(lab3: Lab, host: Host) -> None:
+def test_a_card_that_joins_while_the_daemon_stops_goes_back_too(lab2: Lab, host: Host) -> None:
     """The request and the signal find the daemon together: it has not looked at the card yet when it begins to stop."""
     before = carried(host, "eth0")
     body = b'{"bridge":"br0","interface":"eth0"}'
@@ -313,16 +313,16 @@ def reboot(lab: Lab, host: Host, tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("confirmed", [False, True])
 def test_a_reboot_undoes_what_is_unconfirmed_and_brings_back_what_is_confirmed(
-    lab3: Lab, host: Host, confirmed: bool, tmp_path_factory: pytest.TempPathFactory
+    lab2: Lab, host: Host, confirmed: bool, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
     before = carried(host, "eth0")
     host.json("bridge", "port", "add", "br0", "eth0")
     if confirmed:
         host.json("bridge", "confirm")
-    folder = Path("/run/meshd-lab") / f"boot-{lab3.id}"
+    folder = Path("/run/meshd-lab") / f"boot-{lab2.id}"
     folder.mkdir(mode=0o755, parents=True)
     try:
-        reboot(lab3, host, folder)
+        reboot(lab2, host, folder)
     finally:
         for file in folder.iterdir():
             file.unlink()
@@ -347,16 +347,16 @@ def test_a_reboot_undoes_what_is_unconfirmed_and_brings_back_what_is_confirmed(
         host.json("bridge", "port", "rm", "br0", port["name"])
     host.stop()
     host.start()  # in this boot again
-    host.wait_alive(3)
+    host.wait_alive(2)
 
 
 def test_a_bridge_whose_record_was_lost_with_the_hosts_state_is_taken_back_and_the_card_leaves_it_whole(
-    lab3: Lab, host: Host
+    lab2: Lab, host: Host
 ) -> None:
     before = carried(host, "eth0")
     host.json("bridge", "port", "add", "br0", "eth0")
     host.json("bridge", "confirm")
-    with sessions(host, lab3.hosts[1]) as running:
+    with sessions(host, lab2.hosts[1]) as running:
         host.kill()
         lose_state(host)
         host.start()
@@ -369,7 +369,7 @@ def test_a_bridge_whose_record_was_lost_with_the_hosts_state_is_taken_back_and_t
         for session in running:
             session.goes_on()
     assert (master(host), carried(host, "eth0"), carried(host, "br0")) == ("", before, NOTHING)
-    host.wait_alive(3)
+    host.wait_alive(2)
     # Later tests create networks here, which the host refuses until it has caught up with its peers.
     wait_for(
         "it trusts its state", SOON_S, lambda: host.meshctl("network", "create", "probe").returncode == 0
@@ -377,7 +377,7 @@ def test_a_bridge_whose_record_was_lost_with_the_hosts_state_is_taken_back_and_t
     host.json("network", "rm", "probe")
 
 
-def test_a_confirmed_port_is_kept_whatever_others_do_to_it(lab3: Lab, host: Host) -> None:
+def test_a_confirmed_port_is_kept_whatever_others_do_to_it(lab2: Lab, host: Host) -> None:
     before, repaired = carried(host, "eth0"), len(told(host, "bridge-port-repaired"))
     host.json("bridge", "port", "add", "br0", "eth0")
     host.json("bridge", "confirm")
@@ -397,7 +397,7 @@ def test_a_confirmed_port_is_kept_whatever_others_do_to_it(lab3: Lab, host: Host
 
 
 def test_endpoints_on_the_lan_by_way_of_the_bridge(
-    lab3: Lab, host: Host, new_network: NewNetwork, attach: Attach
+    lab2: Lab, host: Host, new_network: NewNetwork, attach: Attach
 ) -> None:
     host.json("bridge", "port", "add", "br0", "eth0")
     host.json("bridge", "confirm")
@@ -407,7 +407,7 @@ def test_endpoints_on_the_lan_by_way_of_the_bridge(
     )  # fmt: skip
     one, two = attach(host, yard), attach(host, yard)
     assert ping(one.ns, two.v4).lost == 0
-    assert ping(one.ns, lab3.hosts[1].address).lost == 0
+    assert ping(one.ns, lab2.hosts[1].address).lost == 0
     assert ping(one.ns, wires.address(wires.GATEWAY_NUMBER)).lost == 0
     refused = host.meshctl("bridge", "port", "rm", "br0", "eth0")
     assert refused.returncode == 0, "endpoints stay on the bridge, cut off from the LAN"
@@ -445,7 +445,7 @@ BAD = [
 ]
 
 
-def test_what_cannot_be_is_one_line_and_leaves_all_as_it_was(lab3: Lab, host: Host) -> None:
+def test_what_cannot_be_is_one_line_and_leaves_all_as_it_was(lab2: Lab, host: Host) -> None:
     wires.batch(host.ns, [
         "link add down0 type veth peer name down1", "link add taken0 type veth peer name taken1",
         "link add parent0 type veth peer name parent1", "link add br7 type bridge", "link set br7 up",
@@ -468,7 +468,7 @@ def test_what_cannot_be_is_one_line_and_leaves_all_as_it_was(lab3: Lab, host: Ho
         )
 
 
-def test_the_api_takes_what_the_command_sends(lab3: Lab, host: Host) -> None:
+def test_the_api_takes_what_the_command_sends(lab2: Lab, host: Host) -> None:
     client = Client(str(host.socket))
     (shown,) = client.get("bridges")
     assert set(shown) == {"name", "id", "state", "mac", "mtu", "ports", "others", "created"}

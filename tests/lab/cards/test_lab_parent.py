@@ -16,15 +16,15 @@ Plug = Callable[[bool], None]
 
 
 @pytest.fixture
-def card(lab3: Lab) -> Iterator[Plug]:
+def card(lab1: Lab) -> Iterator[Plug]:
     """A second card of host1 on the LAN: ``card(False)`` pulls it, ``card(True)`` puts one of that name back."""
-    host = lab3.hosts[0]
+    host = lab1.hosts[0]
 
     def plug(there: bool) -> None:
         if not there:
             wires.ip("-n", host.ns, "link", "del", CARD)
             return
-        wires.batch(lab3.lan, [
+        wires.batch(lab1.lan, [
             f"link add pnic type veth peer name {CARD} netns {host.ns}",
             f"link set pnic master {wires.LAN_BRIDGE} up",
         ])  # fmt: skip
@@ -45,12 +45,12 @@ def gone(host: Host, *words: str) -> Callable[[Attached], bool]:
 
 @pytest.mark.long
 def test_endpoints_of_a_card_that_went_are_kept_told_of_and_attached_again_with_what_they_had(
-    lab3: Lab, new_network: NewNetwork, attach: Attach, card: Plug
+    lab1: Lab, new_network: NewNetwork, attach: Attach, card: Plug
 ) -> None:
-    host = lab3.hosts[0]
+    host = lab1.hosts[0]
     before = links(host)
     yard = new_network(*YARD, "--parent", CARD, "--host-access")
-    first, ns = attach(host, yard), lab3.container("short")
+    first, ns = attach(host, yard), lab1.container("short")
     second = Attached(host, ns, host.json("attach", yard, "--netns", f"/run/netns/{ns}", "--name", "short"))
     shim = f"ms{first.devices}"
     assert ping(first.ns, GATEWAY).lost == 0
@@ -101,11 +101,11 @@ def test_endpoints_of_a_card_that_went_are_kept_told_of_and_attached_again_with_
 
 
 def test_a_promiscuous_parent_is_warned_of_where_somebody_attaches(
-    lab3: Lab, new_network: NewNetwork, card: Plug
+    lab1: Lab, new_network: NewNetwork, card: Plug
 ) -> None:
-    host = lab3.hosts[0]
+    host = lab1.hosts[0]
     yard = new_network(*YARD, "--parent", CARD)
-    ns = lab3.container("warned")
+    ns = lab1.container("warned")
     host.run("ip", "link", "set", CARD, "promisc", "on")
     done = host.meshctl("attach", yard, "--netns", f"/run/netns/{ns}")
     assert done.returncode == 0

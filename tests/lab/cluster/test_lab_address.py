@@ -1,7 +1,6 @@
 """Hosts with several cards and addresses: each is where its peers reach it, and stays there."""
 
 import json
-import shutil
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -28,13 +27,8 @@ def private(host: Host) -> str:
     return f"198.51.100.{host.number}"
 
 
-def begin_anew(host: Host, *command: str, package: Path | None = None) -> dict[str, object]:
-    """Let a host forget all that it was, and do as its operator would: ``meshctl init`` or ``join``. ``package``: of another
-    version."""
-    host.stop()
-    for tree in ("etc", "state"):
-        for path in (host.dir / tree).iterdir():
-            shutil.rmtree(path) if path.is_dir() else path.unlink()
+def set_up(host: Host, *command: str, package: Path | None = None) -> dict[str, object]:
+    """Run ``meshctl init`` or ``join`` on a host and start its daemon, optionally from another ``package``."""
     said: dict[str, object] = host.json(*command, "--name", host.name, "--config-dir", str(host.dir / "etc"))
     host.configure(gossip={"keyring": "/etc/meshd/keyring"}, log={"format": "console"})
     host.start(package)
@@ -51,12 +45,17 @@ def sent(host: Host, card: str) -> int:
 
 
 @pytest.fixture
-def lab(tmp_path: Path) -> Iterator[Lab]:
-    made = Lab.up(2, tmp_path / "lab")
-    yield made
-    for host in made.hosts:
-        host.wait_in_sync()
-    made.down()
+def lab(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Lab]:
+    made = Lab.up(2, tmp_path / "lab", bare=getattr(request, "param", "") == "bare")
+    try:
+        yield made
+        for host in made.hosts:
+            host.wait_in_sync()
+    finally:
+        made.down()
+
+
+no_cluster_yet = pytest.mark.parametrize("lab", ["bare"], indirect=True)
 
 
 def pair(lab: Lab) -> list[Attached]:
@@ -73,11 +72,12 @@ def pair(lab: Lab) -> list[Attached]:
     return found
 
 
+@no_cluster_yet
 def test_a_host_that_joins_by_a_private_network_sends_nothing_by_its_public_card(lab: Lab) -> None:
     first, second = lab.hosts
     second_card(lab, first, second)
-    token = begin_anew(first, "init", "--bind", private(first))["token"]
-    begin_anew(second, "join", str(token))
+    token = set_up(first, "init", "--bind", private(first))["token"]
+    set_up(second, "join", str(token))
     for host in lab.hosts:
         host.wait_alive(2)
         assert addresses(host) == {"host1": private(first), "host2": private(second)}
@@ -89,12 +89,13 @@ def test_a_host_that_joins_by_a_private_network_sends_nothing_by_its_public_card
         assert sent(host, "eth0") - before[host, "eth0"] < PINGS / 5, "ARP and the like alone"
 
 
+@no_cluster_yet
 def test_a_host_that_the_released_version_put_at_its_public_address_goes_where_it_joined(lab: Lab) -> None:
     first, second = lab.hosts
     second_card(lab, first, second)
     with released_package(lab) as released:
-        token = begin_anew(first, "init", "--bind", private(first), package=released)["token"]
-        begin_anew(second, "join", str(token), package=released)
+        token = set_up(first, "init", "--bind", private(first), package=released)["token"]
+        set_up(second, "join", str(token), package=released)
         first.wait_alive(2)
         assert addresses(first) == {"host1": private(first), "host2": second.address}
         for host in (second, first):
@@ -139,17 +140,19 @@ def test_a_host_that_is_at_its_public_address_though_peers_are_private_says_so(l
     assert said() == []
 
 
+@no_cluster_yet
 def test_a_named_interface_is_followed_whatever_address_it_has(lab: Lab) -> None:
     first, second = lab.hosts
     second_card(lab, first, second)
-    token = begin_anew(first, "init", "--bind", "eth1")["token"]
-    begin_anew(second, "join", "--bind", "eth1", str(token))
+    token = set_up(first, "init", "--bind", "eth1")["token"]
+    set_up(second, "join", "--bind", "eth1", str(token))
     wires.batch(second.ns, [f"addr del {private(second)}/24 dev eth1", "addr add 198.51.100.77/24 dev eth1"])
     for host in lab.hosts:
         wait_for("it is followed", 45, lambda host=host: addresses(host)["host2"] == "198.51.100.77")
         host.wait_alive(2)
 
 
+@no_cluster_yet
 def test_the_token_names_the_address_that_the_daemon_has_of_several(lab: Lab) -> None:
     first, second = lab.hosts
     wires.batch(first.ns, [
@@ -158,8 +161,8 @@ def test_the_token_names_the_address_that_the_daemon_has_of_several(lab: Lab) ->
         f"addr add {first.address}/24 dev eth0",
         f"route add default via {wires.address(wires.GATEWAY_NUMBER)}",
     ])  # fmt: skip
-    token = begin_anew(first, "init")["token"]
-    begin_anew(second, "join", str(token))
+    token = set_up(first, "init")["token"]
+    set_up(second, "join", str(token))
     first.wait_alive(2)
     assert addresses(first) == {"host1": first.address, "host2": second.address}
 

@@ -43,10 +43,10 @@ class Clock(NamedTuple):
 
 
 @pytest.fixture
-def clock(lab3: Lab) -> Iterator[Clock]:
-    host = lab3.hosts[1]
+def clock(lab2: Lab) -> Iterator[Clock]:
+    host = lab2.hosts[1]
     file = host.dir / "run" / "clock"
-    folder = ROOT / f"clock-{lab3.id}"
+    folder = ROOT / f"clock-{lab2.id}"
     installed = Path(__file__).parents[3] / "meshd"
     shutil.copytree(installed, folder / "meshd", ignore=shutil.ignore_patterns("*.pyc.*"))
     init = folder / "meshd" / "__init__.py"
@@ -62,7 +62,7 @@ def clock(lab3: Lab) -> Iterator[Clock]:
     host.stop()
     file.unlink()
     host.start()
-    host.wait_alive(3)
+    host.wait_alive(2)
     shutil.rmtree(folder)
 
 
@@ -84,16 +84,16 @@ def says_of_now(host: Host) -> float:
 
 @pytest.mark.parametrize("days", [3650, pytest.param(-3650, marks=pytest.mark.long)])
 def test_a_clock_years_off_that_jumps_is_nobodys_trouble(
-    lab3: Lab, trio_of_endpoints: list[Attached], clock: Clock, days: int
+    lab2: Lab, pair_of_endpoints: list[Attached], clock: Clock, days: int
 ) -> None:
-    first, second, third = lab3.hosts
-    before = failures(lab3)
-    with undisturbed(lab3.hosts, *trio_of_endpoints):
+    first, second = lab2.hosts
+    before = failures(lab2)
+    with undisturbed(lab2.hosts, *pair_of_endpoints):
         clock.put(days)
         second.stop()
         second.start(clock.package)
-        for host in lab3.hosts:
-            host.wait_alive(3)
+        for host in lab2.hosts:
+            host.wait_alive(2)
             host.wait_in_sync()
         assert abs(says_of_now(second) - says_of_now(first)) > abs(days) * 80_000  # it believes it
 
@@ -105,16 +105,15 @@ def test_a_clock_years_off_that_jumps_is_nobodys_trouble(
             assert seen[0] < SEEN_S
             network = f"made-at-{jump}".replace("-", "x")
             second.json("network", "create", network)
-            for other in (first, third):
-                other.wait_network(network)
-            third.json("network", "rm", network)
-            wait_for("all agree", 25, lambda: len({host.status()["digest"] for host in lab3.hosts}) == 1)
+            first.wait_network(network)
+            first.json("network", "rm", network)
+            wait_for("all agree", 25, lambda: len({host.status()["digest"] for host in lab2.hosts}) == 1)
         clock.put(-days)  # back by twice as much: its newest record is from years ahead
         second.kill()
         second.start(clock.package)
-        for host in lab3.hosts:
-            host.wait_alive(3)
+        for host in lab2.hosts:
+            host.wait_alive(2)
             host.wait_in_sync()
-        wait_for("all agree", 25, lambda: len({host.status()["digest"] for host in lab3.hosts}) == 1)
-    told = [event for event in failures(lab3) if event not in before]
+        wait_for("all agree", 25, lambda: len({host.status()["digest"] for host in lab2.hosts}) == 1)
+    told = [event for event in failures(lab2) if event not in before]
     assert told == []

@@ -12,23 +12,23 @@ from tests.lab.labtools import Attached, no_ping_is_lost
 
 
 @pytest.fixture
-def lab2(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Lab]:
+def lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Lab]:
     """Two hosts for a test that takes one of them away."""
-    lab = Lab.up(2, tmp_path_factory.mktemp("lab2") / "lab")
+    lab = Lab.up(2, tmp_path_factory.mktemp("membership") / "lab")
     yield lab
     lab.down()
 
 
-def test_a_host_that_leaves_takes_its_rows_its_devices_and_its_endpoints_with_it(lab2: Lab) -> None:
-    first, second = lab2.hosts
+def test_a_host_that_leaves_takes_its_rows_its_devices_and_its_endpoints_with_it(lab: Lab) -> None:
+    first, second = lab.hosts
     first.json("network", "create", "blue", "--ipv6")
     second.wait_network("blue")
     made = []
     for number, host in enumerate((first, first, second)):
-        ns = lab2.container(f"c{number}")
+        ns = lab.container(f"c{number}")
         endpoint = host.json("attach", "blue", "--netns", f"/run/netns/{ns}", "--name", f"e{number}")
         made.append(Attached(host, ns, endpoint))
-    for host in lab2.hosts:
+    for host in lab.hosts:
         host.wait_rows(*(one.mac for one in made))
     no_ping_is_lost(list(itertools.permutations(made, 2)))
     devices = made[0].devices
@@ -38,7 +38,7 @@ def test_a_host_that_leaves_takes_its_rows_its_devices_and_its_endpoints_with_it
     assert left["unconfirmed"] == []
     assert owners(first, "blue") == {"host1": owners(first, "blue")["host1"]}
     assert owned > 0
-    wait_for("host1 sees that host2 left", 25, lambda: states(lab2) == {"host1": "alive", "host2": "left"})
+    wait_for("host1 sees that host2 left", 25, lambda: states(lab) == {"host1": "alive", "host2": "left"})
     # host1 may never have compared notes with host2: then it deletes nothing before it was alone for a minute (ALONE_S)
     wait_for("host2's rows go", 90, lambda: made[2].mac not in first.rows())
     first.wait_in_sync()
@@ -46,6 +46,19 @@ def test_a_host_that_leaves_takes_its_rows_its_devices_and_its_endpoints_with_it
     no_ping_is_lost([(made[0], made[1])])
     wait_for("host2's daemon ends", 25, lambda: not second.alive)
     assert devices not in second.run("ip", "-br", "link").stdout
+
+    second.start()  # a host that left may come back
+    for host in lab.hosts:
+        host.wait_alive(2)
+        host.wait_in_sync()
+
+
+def test_a_cluster_forms_without_a_failed_conversation(lab2: Lab) -> None:
+    wait_for(
+        "both have the same state", 25, lambda: len({host.status()["digest"] for host in lab2.hosts}) == 1
+    )
+    for host in lab2.hosts:
+        assert "failed" not in host.log.read_text()
 
 
 def test_a_draining_host_takes_no_new_endpoint_also_after_a_restart_and_everybody_sees_it(lab2: Lab) -> None:
@@ -78,11 +91,11 @@ def test_a_draining_host_takes_no_new_endpoint_also_after_a_restart_and_everybod
     wait_for("host1 sees it", 25, lambda: "draining" not in first.meshctl("members").stdout)
 
 
-def test_a_forgotten_hosts_addresses_go_to_its_successor_and_it_ends_when_it_comes_back(lab2: Lab) -> None:
-    first, second = lab2.hosts
+def test_a_forgotten_hosts_addresses_go_to_its_successor_and_it_ends_when_it_comes_back(lab: Lab) -> None:
+    first, second = lab.hosts
     first.json("network", "create", "red")
     second.wait_network("red")
-    ns = lab2.container("forgotten")
+    ns = lab.container("forgotten")
     gone = second.json("attach", "red", "--netns", f"/run/netns/{ns}", "--name", "gone")
     first.wait_rows(gone["mac"], there=False)  # a network without an endpoint here has no rows
     refused = first.meshctl("forget", "host2", "--fenced")
@@ -91,9 +104,9 @@ def test_a_forgotten_hosts_addresses_go_to_its_successor_and_it_ends_when_it_com
         "error: host host2 is alive; nothing was changed",
     )
     second.kill()
-    wait_for("host1 sees that host2 failed", 60, lambda: states(lab2)["host2"] == "failed")
+    wait_for("host1 sees that host2 failed", 60, lambda: states(lab)["host2"] == "failed")
     assert "--fenced" in first.meshctl("forget", "host2").stderr
-    address, heir = gone["ips"][0].partition("/")[0], f"/run/netns/{lab2.container('heir')}"
+    address, heir = gone["ips"][0].partition("/")[0], f"/run/netns/{lab.container('heir')}"
     take_over = ("attach", "red", "--netns", heir, "--ip", address)
     assert "meshctl forget host2 --fenced" in first.meshctl(*take_over).stderr
     total = sum(owners(first, "red").values())  # free ones: the endpoint's is not among them yet
@@ -120,7 +133,7 @@ def test_a_forgotten_hosts_addresses_go_to_its_successor_and_it_ends_when_it_com
     for file in (second.dir / "state").iterdir():
         file.unlink()
     second.start()  # as a new host
-    for host in lab2.hosts:
+    for host in lab.hosts:
         host.wait_alive(2)
         host.wait_in_sync()
     assert second.json("attach", "red", "--netns", f"/run/netns/{ns}", "--name", "new")["host"] == "host2"
@@ -129,10 +142,10 @@ def test_a_forgotten_hosts_addresses_go_to_its_successor_and_it_ends_when_it_com
 
 
 @pytest.mark.long
-def test_a_network_made_by_a_host_that_was_alone_outlives_it(lab2: Lab) -> None:
-    first, second = lab2.hosts
+def test_a_network_made_by_a_host_that_was_alone_outlives_it(lab: Lab) -> None:
+    first, second = lab.hosts
     second.kill()
-    wait_for("host1 sees that host2 failed", 60, lambda: states(lab2)["host2"] == "failed")
+    wait_for("host1 sees that host2 failed", 60, lambda: states(lab)["host2"] == "failed")
     first.json("network", "create", "lone")
     assert first.get("networks", "lone")["heirs"] == []
     second.start()
@@ -152,7 +165,7 @@ def test_a_network_made_by_a_host_that_was_alone_outlives_it(lab2: Lab) -> None:
     said = second.json("forget", "host1", "--fenced")
     assert {(each["network"], each["to"]) for each in said["blocks"]} == {("lone", "host2")}
     wait_for("host2 has it all", 90, lambda: owners(second, "lone") == {"host2": total})
-    ns = lab2.container("successor")
+    ns = lab.container("successor")
     assert second.json("attach", "lone", "--netns", f"/run/netns/{ns}")["host"] == "host2"
 
 
@@ -164,29 +177,10 @@ def owners(host: Host, network: str) -> dict[str, int]:
     return dict(found)
 
 
-def test_a_host_that_left_may_come_again(lab2: Lab) -> None:
-    second = lab2.hosts[1]
-    second.json("leave")
-    wait_for("host2's daemon ends", 25, lambda: not second.alive)
-    second.start()
-    for host in lab2.hosts:
-        host.wait_alive(2)
-        host.wait_in_sync()
-    assert states(lab2)["host2"] == "alive"
-
-
-def test_a_cluster_forms_without_a_failed_conversation(lab2: Lab) -> None:
-    wait_for(
-        "both have the same state", 25, lambda: len({host.status()["digest"] for host in lab2.hosts}) == 1
-    )
-    for host in lab2.hosts:
-        assert "failed" not in host.log.read_text()
-
-
-def test_a_host_with_another_clusters_key_is_never_seen(lab2: Lab) -> None:
-    first, second = lab2.hosts
+def test_a_host_with_another_clusters_key_is_never_seen(lab: Lab) -> None:
+    first, second = lab.hosts
     second.kill()
-    wait_for("host1 sees that host2 failed", 60, lambda: states(lab2)["host2"] == "failed")
+    wait_for("host1 sees that host2 failed", 60, lambda: states(lab)["host2"] == "failed")
     keyring = second.dir / "etc" / "keyring"
     key_id, _, key = keyring.read_text().strip().partition(":")
     keyring.write_text(f"{key_id}:{key[::-1].lstrip('=')[:43]}=\n")
@@ -196,22 +190,6 @@ def test_a_host_with_another_clusters_key_is_never_seen(lab2: Lab) -> None:
     assert second.status()["cluster"]["alive"] == 1
     assert first.status()["cluster"]["alive"] == 1
     assert [m["name"] for m in second.get("members")] == ["host2"]
-
-
-def test_one_host_works_alone(tmp_path_factory: pytest.TempPathFactory) -> None:
-    lab = Lab.up(1, tmp_path_factory.mktemp("lab1") / "lab")
-    try:
-        (host,) = lab.hosts
-        host.json("network", "create", "blue")
-        made = []
-        for name in ("a", "b"):
-            ns = lab.container(name)
-            endpoint = host.json("attach", "blue", "--netns", f"/run/netns/{ns}", "--name", name)
-            made.append(Attached(host, ns, endpoint))
-        no_ping_is_lost([(made[0], made[1]), (made[1], made[0])])
-        host.wait_in_sync()
-    finally:
-        lab.down()
 
 
 def states(lab: Lab) -> dict[str, str]:

@@ -5,7 +5,6 @@ import json
 import re
 import subprocess
 from collections.abc import Iterator
-from pathlib import Path
 
 import pytest
 
@@ -15,6 +14,7 @@ from meshctl.lab.host import Host, wait_for
 from tests.lab.labtools import Attached, monitored, no_ping_is_lost
 
 VXLAN_OVERHEAD_V6 = 40 + 8 + 8 + 14
+TWO_ON_V6, THREE_ON_V4 = (2, 6), (3, 4)  # hosts and IP version; tests with the same value share a lab
 
 
 def attach(lab: Lab, host: Host, network: str, name: str) -> Attached:
@@ -23,10 +23,10 @@ def attach(lab: Lab, host: Host, network: str, name: str) -> Attached:
     return Attached(host, ns, endpoint)
 
 
-@pytest.fixture
-def lab(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Lab]:
+@pytest.fixture(scope="module")
+def lab(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Lab]:
     hosts, underlay = request.param
-    made = Lab.up(hosts, tmp_path / "lab", underlay=underlay)
+    made = Lab.up(hosts, tmp_path_factory.mktemp("underlay") / "lab", underlay=underlay)
     try:
         yield made
         for host in made.hosts:
@@ -35,7 +35,7 @@ def lab(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Lab]:
         made.down()
 
 
-@pytest.mark.parametrize("lab", [(2, 6)], indirect=True)
+@pytest.mark.parametrize("lab", [TWO_ON_V6], indirect=True)
 def test_an_underlay_of_v6_carries_both_families_at_its_full_mtu(lab: Lab) -> None:
     first, second = lab.hosts
     made = first.json("network", "create", "blue", "--ipv6")
@@ -57,7 +57,7 @@ def test_an_underlay_of_v6_carries_both_families_at_its_full_mtu(lab: Lab) -> No
         assert (fits, beyond != 0) == (0, True)
 
 
-@pytest.mark.parametrize("lab", [(2, 6)], indirect=True)
+@pytest.mark.parametrize("lab", [TWO_ON_V6], indirect=True)
 def test_a_host_of_both_families_takes_the_address_by_which_its_seeds_are_reached(lab: Lab) -> None:
     first, second = lab.hosts
     second.stop()
@@ -85,7 +85,7 @@ def links(host: Host) -> dict[str, int]:
     return {link["ifname"]: link["ifindex"] for link in json.loads(host.run("ip", "-j", "link").stdout)}
 
 
-@pytest.mark.parametrize("lab", [(3, 4)], indirect=True)
+@pytest.mark.parametrize("lab", [THREE_ON_V4], indirect=True)
 def test_a_replaced_address_moves_the_rows_that_lead_there_and_deletes_none(lab: Lab) -> None:
     first, second, moving = lab.hosts
     moving.stop()
@@ -138,9 +138,9 @@ def test_a_replaced_address_moves_the_rows_that_lead_there_and_deletes_none(lab:
     wait_for("all know the same", 25, lambda: len({h.status()["digest"] for h in lab.hosts}) == 1)
 
 
-@pytest.mark.parametrize("lab", [(2, 4)], indirect=True)
+@pytest.mark.parametrize("lab", [THREE_ON_V4], indirect=True)
 def test_an_address_that_goes_and_comes_back_is_said_so_and_costs_nothing_more(lab: Lab) -> None:
-    first, second = lab.hosts
+    first, second, _ = lab.hosts
     second.run("ip", "addr", "del", f"{second.address}/24", "dev", "eth0")
 
     def said() -> bool:
@@ -150,7 +150,7 @@ def test_an_address_that_goes_and_comes_back_is_said_so_and_costs_nothing_more(l
     second.run("ip", "addr", "add", f"{second.address}/24", "dev", "eth0")
     wait_for("and no longer", 25, lambda: not said())
     for host in (first, second):
-        host.wait_alive(2)
+        host.wait_alive(3)
 
 
 def details(host: Host) -> str:

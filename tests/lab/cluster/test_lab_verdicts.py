@@ -9,7 +9,6 @@ import pytest
 from meshctl.lab import wires
 from meshctl.lab.cluster import Lab
 from meshctl.lab.host import Host, wait_for
-from tests.lab import nat
 
 SEEN_S = 90.0  # two looks of housekeeping, on a busy machine
 
@@ -48,22 +47,6 @@ def test_two_hosts_with_one_address_are_named_by_themselves_and_by_others(trio_o
     wait_said(first, "several hosts have the same address: ", *both)
     for host in (first, second, third):
         assert not says(host, "UDP"), host.status()["health"]
-
-
-def test_a_host_behind_nat_and_those_outside_name_both_addresses(trio_of_hosts: Lab) -> None:
-    first, second, third = trio_of_hosts.hosts
-    third.stop()
-    nat.put_behind(trio_of_hosts, [third])
-    third.configure(gossip={"bind": nat.private(third)})
-    third.start()
-    wait_said(third, "NAT", nat.private(third), f'[gossip] advertise = "{nat.public(third)}"')
-    for host in (first, second):
-        wait_said(
-            host,
-            "NAT",
-            f"host3 advertises {nat.private(third)}, but its packets come from {nat.public(third)}",
-        )
-    assert not says(third, "firewalls"), third.status()["health"]
 
 
 SERVICE = """

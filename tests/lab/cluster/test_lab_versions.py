@@ -101,7 +101,7 @@ async def ensure_bridge(cluster):
 def newer(lab3: Lab) -> Iterator[Path]:
     folder = ROOT / f"newer-{lab3.id}"
     installed = Path(__file__).parents[3] / "meshd"
-    shutil.copytree(installed, folder / "meshd", ignore=shutil.ignore_patterns("__pycache__"))
+    shutil.copytree(installed, folder / "meshd", ignore=shutil.ignore_patterns("*.pyc.*"))
     for name, more in MORE.items():
         with (folder / "meshd" / name).open("a") as file:
             file.write(more)

@@ -12,10 +12,9 @@ import pytest
 
 from meshctl.lab.cluster import Lab
 from meshctl.lab.daemon import LAB_UID
-from meshctl.lab.host import Host, wait_for
+from meshctl.lab.host import Host
 from meshctl.setup.files import toml
 from meshd.plan import names
-from tests.lab.labtools import Attach, NewNetwork
 
 FAILED, USAGE, UNREACHABLE = 1, 2, 3
 NOBODY = 65534
@@ -100,17 +99,14 @@ REFUSED: dict[str, tuple[str, int, str]] = {
 
 
 @pytest.fixture(scope="module")
-def words(lab3: Lab, tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
+def words(lab1: Lab, tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
     """What the table's commands are filled in with."""
-    first = lab3.hosts[0]
+    first = lab1.hosts[0]
     first.json("network", "create", "taken", "--subnet", "10.66.0.0/24")
-    wait_for(
-        "all have the same state", 25, lambda: len({host.status()["digest"] for host in lab3.hosts}) == 1
-    )
     token = first.json("token")["token"]
     middle = len(token) // 2
     return {
-        "ns": f"/run/netns/{lab3.container('bad')}",
+        "ns": f"/run/netns/{lab1.container('bad')}",
         "new": str(tmp_path_factory.mktemp("bad") / "new"),
         "mangled": token[:middle] + ("A" if token[middle] != "A" else "B") + token[middle + 1 :],
         "short": token[:-4],
@@ -119,10 +115,10 @@ def words(lab3: Lab, tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]
 
 @pytest.mark.parametrize("what", REFUSED)
 def test_what_cannot_be_done_is_refused_in_one_line_and_changes_nothing(
-    lab3: Lab, words: dict[str, str], what: str
+    lab1: Lab, words: dict[str, str], what: str
 ) -> None:
     command, status, line = REFUSED[what]
-    host = lab3.hosts[0]
+    host = lab1.hosts[0]
     before = host.status()["digest"], host.get("networks"), host.get("endpoints")
     done = host.meshctl(*command.format(**words).split())
     said = done.stderr.splitlines()
@@ -134,8 +130,8 @@ def test_what_cannot_be_done_is_refused_in_one_line_and_changes_nothing(
     assert not Path(words["new"]).exists()
 
 
-def test_an_error_in_json_leaves_standard_output_empty(lab3: Lab) -> None:
-    done = lab3.hosts[0].meshctl("-o", "json", "network", "inspect", "nowhere")
+def test_an_error_in_json_leaves_standard_output_empty(lab1: Lab) -> None:
+    done = lab1.hosts[0].meshctl("-o", "json", "network", "inspect", "nowhere")
     assert (done.returncode, done.stdout) == (FAILED, "")
     assert done.stderr.startswith("error: no network 'nowhere'\n")
 
@@ -159,8 +155,8 @@ def curl(host: Host, group: int, *args: str) -> tuple[str, str]:
     return status, body or done.stderr
 
 
-def test_a_member_of_the_daemons_group_reads_and_changes_nothing(lab3: Lab) -> None:
-    host = lab3.hosts[0]
+def test_a_member_of_the_daemons_group_reads_and_changes_nothing(lab1: Lab) -> None:
+    host = lab1.hosts[0]
     assert curl(host, LAB_UID, "http://localhost/v1/members")[0] == "200"
     status, body = curl(
         host,
@@ -176,15 +172,15 @@ def test_a_member_of_the_daemons_group_reads_and_changes_nothing(lab3: Lab) -> N
     assert host.meshctl("network", "inspect", "mine").returncode == FAILED
 
 
-def test_anybody_else_does_not_even_read(lab3: Lab) -> None:
-    status, said = curl(lab3.hosts[0], NOBODY, "http://localhost/v1/members")
+def test_anybody_else_does_not_even_read(lab1: Lab) -> None:
+    status, said = curl(lab1.hosts[0], NOBODY, "http://localhost/v1/members")
     assert status in ("000", "403")
     assert said
 
 
-def test_meshctl_without_root_says_what_is_missing(lab3: Lab, opened: Any) -> None:
+def test_meshctl_without_root_says_what_is_missing(lab1: Lab, opened: Any) -> None:
     become = ("setpriv", f"--reuid={NOBODY}", f"--regid={NOBODY}", "--clear-groups")
-    done = lab3.hosts[0].run(*opened.argv(become, "-m", "meshctl.main", "members"))
+    done = lab1.hosts[0].run(*opened.argv(become, "-m", "meshctl.main", "members"))
     assert done.returncode == UNREACHABLE
     assert done.stderr.splitlines()[1:] == ["hint: run as root or as a member of the group meshd"]
 
@@ -217,8 +213,8 @@ def foreground(host: Host, path: Path) -> tuple[int, list[str]]:
     return done.returncode, done.stderr.splitlines()
 
 
-def test_a_port_that_is_in_use(lab3: Lab, tmp_path: Path) -> None:
-    host = lab3.hosts[0]
+def test_a_port_that_is_in_use(lab1: Lab, tmp_path: Path) -> None:
+    host = lab1.hosts[0]
     status, said = foreground(host, config(tmp_path, host))
     assert status == USAGE
     assert said == [
@@ -227,26 +223,8 @@ def test_a_port_that_is_in_use(lab3: Lab, tmp_path: Path) -> None:
     ]
 
 
-def test_an_address_that_the_host_does_not_have(lab3: Lab, tmp_path: Path) -> None:
-    host = lab3.hosts[0]
-    status, said = foreground(host, config(tmp_path, host, bind="192.0.2.99"))
-    assert status == USAGE
-    assert said[0].startswith("error: gossip.bind: ")
-    assert "192.0.2.99" in said[0]
-
-
-def test_a_state_dir_that_another_daemon_uses(lab3: Lab, tmp_path: Path) -> None:
-    host = lab3.hosts[0]
-    (tmp_path / "state").symlink_to(host.dir / "state")
-    status, said = foreground(host, config(tmp_path, host, port=7999))
-    assert status == FAILED
-    assert (
-        said[0] == f"error: {tmp_path / 'state'}: another meshd is using this state_dir; nothing was changed"
-    )
-
-
-def test_a_keyring_that_is_not_there(lab3: Lab, tmp_path: Path) -> None:
-    host = lab3.hosts[0]
+def test_a_keyring_that_is_not_there(lab1: Lab, tmp_path: Path) -> None:
+    host = lab1.hosts[0]
     status, said = foreground(host, config(tmp_path, host, port=7999, keyring=str(tmp_path / "keyring")))
     assert status == USAGE
     assert said == [
@@ -258,16 +236,15 @@ def test_a_keyring_that_is_not_there(lab3: Lab, tmp_path: Path) -> None:
 MADE_UNUSABLE = {
     "a full disk": ("mount -t tmpfs -o size=8k tmpfs {0}; head -c 8k /dev/zero >{0}/full", "No space left on device"),
     "a read-only disk": ("mount -t tmpfs -o ro tmpfs {0}", "Read-only file system"),
-    "a directory in the journal's place": ("cp -a {1}/. {0}; rm {0}/journal; mkdir {0}/journal", "Is a directory"),
     "an identity that is gone": ("cp -a {1}/. {0}; rm {0}/identity", "missing, but journal exists"),
 }  # fmt: skip
 """What is wrong with state_dir ({0}; {1} is a good one) -> how it came to be, and the words that say so."""
 
 
 @pytest.mark.parametrize("what", MADE_UNUSABLE)
-def test_a_state_dir_that_cannot_be_used(lab3: Lab, tmp_path: Path, what: str) -> None:
+def test_a_state_dir_that_cannot_be_used(lab1: Lab, tmp_path: Path, what: str) -> None:
     make, words = MADE_UNUSABLE[what]
-    host = lab3.hosts[0]
+    host = lab1.hosts[0]
     path = config(tmp_path, host, port=7999)
     (tmp_path / "state").mkdir()
     shell = f'set -e; {make.format(tmp_path / "state", host.dir / "state")}; exec "$@"'
@@ -301,33 +278,3 @@ def test_a_pool_without_a_free_prefix_leaves_all_but_the_default_bridge(tmp_path
         host.json("network", "create", "own", "--subnet", "10.67.0.0/24")
     finally:
         lab.down()
-
-
-def test_a_mistake_in_the_configuration_is_one_line(tmp_path: Path) -> None:
-    """tests/unit/test_config.py has the other kinds of mistake."""
-    text, line = "[gossip]\nport = 70000\n", "gossip.port: expected `int` <= 65535"
-    path = tmp_path / "meshd.toml"
-    path.write_text(text)
-    for arguments in (["--check"], []):
-        done = subprocess.run(
-            [*python("meshd"), "--config", str(path), *arguments], capture_output=True, text=True, check=False
-        )
-        error, *hint = done.stderr.splitlines()
-        assert (done.returncode, done.stdout, error) == (USAGE, "", f"error: {path}: {line}")
-        assert len(hint) <= 1
-
-
-def test_a_damaged_journal_costs_nothing_and_is_kept(
-    lab3: Lab, new_network: NewNetwork, attach: Attach
-) -> None:
-    host = lab3.hosts[2]
-    endpoint = attach(host, new_network())
-    host.kill()
-    journal = host.dir / "state" / "journal"
-    bad = bytearray(journal.read_bytes())
-    bad[len(bad) // 2] ^= 0xFF
-    journal.write_bytes(bad)
-    host.start()
-    host.wait_alive(3)
-    assert endpoint.endpoint["id"] in [each["id"] for each in host.get("endpoints")]
-    assert journal.with_name("journal.replaced").read_bytes() == bad

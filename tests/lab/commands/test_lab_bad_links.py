@@ -132,14 +132,14 @@ def on(ns: str) -> list[str]:
 
 
 @pytest.fixture(scope="module")
-def words(lab3: Lab) -> Iterator[dict[str, str]]:
-    host = lab3.hosts[0]
+def words(lab2: Lab) -> Iterator[dict[str, str]]:
+    host = lab2.hosts[0]
     wires.batch(host.ns, CARDS)
     for name, flags in LANS.items():
         host.json("network", "create", name, "-d", "macvlan", *flags.split())
     host.json("network", "create", "red", "-d", "bridge")
     host.json("network", "create", "den", "-d", "bridge", "--internal")
-    ns, web, alone, yard = (lab3.container(name) for name in ("bad", "web", "alone", "yard"))
+    ns, web, alone, yard = (lab2.container(name) for name in ("bad", "web", "alone", "yard"))
     wires.ip("-n", ns, "link", "add", "eth7", "type", "veth", "peer", "name", "eth8")
     found = host.json(
         "attach", "bridge", "--netns", f"/run/netns/{web}", "--name", "web", "--publish", "8080:80"
@@ -155,10 +155,10 @@ def words(lab3: Lab) -> Iterator[dict[str, str]]:
 
 @pytest.mark.parametrize("what", REFUSED)
 def test_what_cannot_be_is_one_line_and_nothing_is_half_made(
-    lab3: Lab, words: dict[str, str], what: str
+    lab2: Lab, words: dict[str, str], what: str
 ) -> None:
     command, status, line = REFUSED[what]
-    host, ns = lab3.hosts[0], words["ns"].rpartition("/")[2]
+    host, ns = lab2.hosts[0], words["ns"].rpartition("/")[2]
     client = Client(str(host.socket))
 
     def state() -> object:

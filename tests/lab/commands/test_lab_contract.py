@@ -168,13 +168,13 @@ def faults(value: Any, shape: Any, at: str = "$") -> list[str]:
 
 
 @pytest.fixture(scope="module")
-def words(lab3: Lab, tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
+def words(lab2: Lab, tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
     """What the tables are filled in with, once the lab has one of everything: ``shaped``, with an endpoint."""
-    host = lab3.hosts[0]
+    host = lab2.hosts[0]
     network = host.json("network", "create", "shaped", "--ipv6", "--label", "k=v")
-    ns = f"/run/netns/{lab3.container('shape')}"
+    ns = f"/run/netns/{lab2.container('shape')}"
     endpoint = host.json("attach", "shaped", "--netns", ns, "--name", "shape", "--alias", "form")
-    wait_for("all have the same state", 25, lambda: len({one.status()["digest"] for one in lab3.hosts}) == 1)
+    wait_for("all have the same state", 25, lambda: len({one.status()["digest"] for one in lab2.hosts}) == 1)
     return {
         "ns": ns, "network": network["id"], "endpoint": endpoint["id"], "short": endpoint["id"][:8],
         "host": endpoint["host_id"], "address": host.address, "token": host.json("token")["token"],
@@ -188,12 +188,12 @@ def filled(text: str, words: dict[str, str], number: int) -> list[str]:
 
 @pytest.mark.parametrize("command", COMMANDS)
 def test_a_commands_json_is_one_document_with_the_fields_promised(
-    lab3: Lab, words: dict[str, str], command: str
+    lab2: Lab, words: dict[str, str], command: str
 ) -> None:
     argv = filled(command, words, list(COMMANDS).index(command))
     if command.startswith("attach"):
         argv += ["--alias", "form"]
-    done = lab3.hosts[0].meshctl("-o", "json", *argv)
+    done = lab2.hosts[0].meshctl("-o", "json", *argv)
     assert (done.returncode, done.stderr) == (0, "")
     assert done.stdout.count("\n") == 1, "one document on one line"
     document = json.loads(done.stdout)
@@ -205,15 +205,15 @@ def test_a_commands_json_is_one_document_with_the_fields_promised(
 @pytest.mark.parametrize(
     "command", ["status", "members", "network ls", "endpoint ls", "diff", "version", "events"]
 )
-def test_a_table_is_text_without_colours_on_a_pipe(lab3: Lab, words: dict[str, str], command: str) -> None:
-    done = lab3.hosts[0].meshctl(*command.split())
+def test_a_table_is_text_without_colours_on_a_pipe(lab2: Lab, words: dict[str, str], command: str) -> None:
+    done = lab2.hosts[0].meshctl(*command.split())
     assert (done.returncode, done.stderr) == (0, "")
     assert done.stdout.endswith("\n")
     assert done.stdout.replace("\n", "").isprintable()
 
 
-def test_a_table_says_what_the_json_says(lab3: Lab, words: dict[str, str]) -> None:
-    host = lab3.hosts[0]
+def test_a_table_says_what_the_json_says(lab2: Lab, words: dict[str, str]) -> None:
+    host = lab2.hosts[0]
     for command, column in (("members", "name"), ("network ls", "name"), ("endpoint ls", "name")):
         told = host.meshctl(*command.split()).stdout.splitlines()
         found = [row[column] for row in host.json(*command.split())]
@@ -221,22 +221,22 @@ def test_a_table_says_what_the_json_says(lab3: Lab, words: dict[str, str]) -> No
         assert [line.split()[at] for line in told[1:]] == found
 
 
-def test_events_are_one_document_a_line(lab3: Lab, words: dict[str, str]) -> None:
-    for host in lab3.hosts:
+def test_events_are_one_document_a_line(lab2: Lab, words: dict[str, str]) -> None:
+    for host in lab2.hosts:
         done = host.meshctl("-o", "json", "events")
         events = [json.loads(line) for line in done.stdout.splitlines()]
         assert faults(events, [EVENT]) == []
         assert {"network-created", "endpoint-added"} <= {event["kind"] for event in events}
-    came = [event["was"] for event in lab3.hosts[0].events() if event["kind"] == "member-alive"]
+    came = [event["was"] for event in lab2.hosts[0].events() if event["kind"] == "member-alive"]
     assert came
     assert set(came) <= {None, "suspect", "failed", "left"}
 
 
 def test_attaching_the_same_again_prints_the_same_and_with_another_flag_names_the_difference(
-    lab3: Lab, words: dict[str, str]
+    lab2: Lab, words: dict[str, str]
 ) -> None:
     host, again = (
-        lab3.hosts[0],
+        lab2.hosts[0],
         ("attach", "shaped", "--netns", words["ns"], "--name", "shape", "--alias", "form"),
     )
     assert host.json(*again)["id"] == words["endpoint"]
@@ -262,16 +262,16 @@ def curl(host: Host, method: str, path: str, body: str = "") -> tuple[int, str, 
 
 
 @pytest.mark.parametrize("path", ROUTES)
-def test_a_route_answers_with_the_same_fields(lab3: Lab, words: dict[str, str], path: str) -> None:
-    status, kind, document = curl(lab3.hosts[0], "GET", path.format(**words))
+def test_a_route_answers_with_the_same_fields(lab2: Lab, words: dict[str, str], path: str) -> None:
+    status, kind, document = curl(lab2.hosts[0], "GET", path.format(**words))
     assert (status, kind) == (200, "application/json")
     assert faults(document, ROUTES[path]) == []
     lists.hold(f"GET {path}", document)
 
 
-def test_the_event_route_is_one_document_a_line(lab3: Lab, words: dict[str, str]) -> None:
+def test_the_event_route_is_one_document_a_line(lab2: Lab, words: dict[str, str]) -> None:
     done = subprocess.run(
-        ["curl", "-sS", "-i", "--max-time", "10", "--unix-socket", str(lab3.hosts[0].socket),
+        ["curl", "-sS", "-i", "--max-time", "10", "--unix-socket", str(lab2.hosts[0].socket),
          "http://localhost/v1/events"],
         stdin=subprocess.DEVNULL, capture_output=True, text=True, check=True,
     )  # fmt: skip
@@ -282,9 +282,9 @@ def test_the_event_route_is_one_document_a_line(lab3: Lab, words: dict[str, str]
 
 @pytest.mark.parametrize("request_line", FAULTS)
 def test_a_refusal_over_http_is_error_hint_and_code_and_changes_nothing(
-    lab3: Lab, words: dict[str, str], request_line: str
+    lab2: Lab, words: dict[str, str], request_line: str
 ) -> None:
-    host = lab3.hosts[0]
+    host = lab2.hosts[0]
     method, path, *body = request_line.split(" ", 2)
     before = host.status()["digest"]
     status, kind, document = curl(host, method, path, *body)

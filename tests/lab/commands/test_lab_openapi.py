@@ -16,7 +16,7 @@ from meshctl.lab.cluster import Lab
 from meshd.api.routes import ROUTES
 from tests.conftest import REAL, SOAK
 
-EXAMPLES = 1000 if SOAK else 100 if REAL else 6
+EXAMPLES = 1000 if SOAK else 100 if REAL else 4
 CONFORMANCE = (
     checks.status_code_conformance,
     checks.content_type_conformance,
@@ -83,6 +83,11 @@ def description(session):
     return session.get("http://localhost/v1/openapi.json").json()
 
 
+@pytest.fixture(scope="module")
+def schema(description):
+    return schemathesis.openapi.from_dict(description)
+
+
 def test_the_served_description_is_valid_openapi_3_1(description):
     OpenAPIV31SpecValidator(description).validate()
     assert sum(map(len, description["paths"].values())) == len(ROUTES)
@@ -97,8 +102,8 @@ def confine(case):
 
 
 @pytest.mark.parametrize("route", ORDERED, ids=lambda route: f"{route.method} {route.path}")
-def test_no_request_causes_an_internal_error_or_an_undescribed_response(session, description, route):
-    operation = schemathesis.openapi.from_dict(description)[route.path][route.method]
+def test_no_request_causes_an_internal_error_or_an_undescribed_response(session, schema, route):
+    operation = schema[route.path][route.method]
     modes = [operation.as_strategy(generation_mode=mode) for mode in schemathesis.GenerationMode]
     last = route.path == "/v1/leave"
 

@@ -87,9 +87,9 @@ def is_answered(server: Attached, relay: Attached, seconds: float = 15.0) -> boo
 
 
 def test_a_network_s_containers_do_across_hosts_what_it_allows_and_others_do_not(
-    lab3: Lab, attach: Attach, new_network: NewNetwork
+    lab2: Lab, attach: Attach, new_network: NewNetwork
 ) -> None:
-    here, there = lab3.hosts[:2]
+    here, there = lab2.hosts
     words = "forwarding,router-advertisements,dhcp-server"
     open_, closed = new_network("--ipv6", "--opt", f"allow={words}"), new_network("--ipv6", "--broadcast")
     one, other = attach(here, open_), attach(there, open_)
@@ -106,9 +106,9 @@ def test_a_network_s_containers_do_across_hosts_what_it_allows_and_others_do_not
 
 
 def test_what_one_container_is_allowed_its_neighbours_are_not_and_it_outlasts_a_restart(
-    lab3: Lab, attach: Attach, new_network: NewNetwork
+    lab2: Lab, attach: Attach, new_network: NewNetwork
 ) -> None:
-    here, there = lab3.hosts[:2]
+    here, there = lab2.hosts
     network = new_network("--ipv6", "--broadcast")
     gateway = attach(here, network, "--allow", "forwarding", "--allow", "router-advertisements,dhcp-server")
     neighbour, client = attach(here, network), attach(there, network)
@@ -127,11 +127,11 @@ def test_what_one_container_is_allowed_its_neighbours_are_not_and_it_outlasts_a_
 
 
 def test_what_a_container_forwards_goes_outside_as_its_host(
-    lab3: Lab, attach: Attach, new_network: NewNetwork
+    lab2: Lab, attach: Attach, new_network: NewNetwork
 ) -> None:
-    host = lab3.hosts[0]
+    host = lab2.hosts[0]
     router = attach(host, new_network("-d", "bridge"), "--allow", "forwarding")
-    with behind(router) as machine, server_in(lab3.lan, SERVER):
+    with behind(router) as machine, server_in(lab2.lan, SERVER):
         assert asked(machine.ns, ("tcp", LAN_V4, 80), seconds=1.0)[0] in NOTHING, "the host knows no way back"
         host.run("ip", "route", "add", f"{BEHIND}.0/24", "via", router.v4)
         assert asked(machine.ns, ("tcp", LAN_V4, 80)) == [V4]

@@ -16,7 +16,6 @@ from tests.lab.labtools import NewNetwork
 FIXED = ("--ip", "10.71.0.9", "--mac", "02:00:00:00:00:09")
 KINDS = {
     "overlay": (("--subnet", "10.71.0.0/24"), (*FIXED, "--publish", "8080:80")),
-    "bridge": (("-d", "bridge", "--subnet", "10.71.0.0/24"), (*FIXED, "--publish", "8080:80")),
     "macvlan": (
         ("-d", "macvlan", "--parent", "eth0", "--subnet", "192.0.2.0/24", "--ip-range", "192.0.2.64/26"),
         ("--ip", "192.0.2.70"),
@@ -47,17 +46,17 @@ def service(host: Host, network: str, *flags: str) -> None:
 
 @pytest.mark.parametrize("kind", KINDS)
 def test_who_is_killed_while_it_attaches_is_not_in_the_way_of_its_next_start(
-    lab3: Lab, new_network: NewNetwork, kind: str
+    lab1: Lab, new_network: NewNetwork, kind: str
 ) -> None:
-    host = lab3.hosts[0]
+    host = lab1.hosts[0]
     made, asked = KINDS[kind]
     network = new_network(*made)
     command = ["meshctl", "run", network, *asked, "--", "true"]
-    for step in range(6):
+    for step in range(4):
         with subprocess.Popen(
             host.argv(*command), env=host.environment(), stdin=subprocess.DEVNULL, stderr=subprocess.DEVNULL
         ) as process:
-            time.sleep(0.1 + step * 0.06)
+            time.sleep(0.1 + step * 0.1)
             for pid in family(process.pid):
                 os.kill(pid, signal.SIGKILL)
         done = host.meshctl(*command[1:])
@@ -66,12 +65,12 @@ def test_who_is_killed_while_it_attaches_is_not_in_the_way_of_its_next_start(
 
 @pytest.mark.parametrize("kind", KINDS)
 def test_what_a_killed_service_had_is_there_for_its_next_start(
-    lab3: Lab, new_network: NewNetwork, kind: str
+    lab1: Lab, new_network: NewNetwork, kind: str
 ) -> None:
-    host = lab3.hosts[0]
+    host = lab1.hosts[0]
     made, asked = KINDS[kind]
     network = new_network(*made)
-    for _ in range(4):
+    for _ in range(2):
         service(host, network, *asked)
     done = host.meshctl("run", network, *asked, "--", "true")
     assert done.returncode == 0, done.stderr

@@ -29,13 +29,13 @@ def reaches(one: Attached, address: str, seconds: int = LATE_S) -> bool:
 
 
 def test_the_address_is_usable_at_once_after_attach_run_and_cni(
-    lab3: Lab, attach: Attach, overlay: str
+    lab2: Lab, attach: Attach, overlay: str
 ) -> None:
-    host = lab3.hosts[0]
+    host = lab2.hosts[0]
     first = attach(host, overlay)
     (address,) = usable(wires.ip("-n", first.ns, *SHOW))
     assert len(usable(host.meshctl("run", overlay, "--", "ip", *SHOW).stdout)) == 1
-    runtime, ns = Runtime(host, overlay, [{"type": "meshd"}]), lab3.container("cni-link-local")
+    runtime, ns = Runtime(host, overlay, [{"type": "meshd"}]), lab2.container("cni-link-local")
     runtime.add("c1", f"/run/netns/{ns}")
     assert len(usable(wires.ip("-n", ns, *SHOW))) == 1
     assert not Ping(ns, f"{address}%eth0", count=1, within_s=LATE_S).result().lost
@@ -43,9 +43,9 @@ def test_the_address_is_usable_at_once_after_attach_run_and_cni(
 
 
 def test_a_chosen_address_belongs_to_its_first_user_on_any_host_until_that_is_detached(
-    lab3: Lab, attach: Attach, new_network: NewNetwork
+    lab2: Lab, attach: Attach, new_network: NewNetwork
 ) -> None:
-    here, there = lab3.hosts[:2]
+    here, there = lab2.hosts
     network, other = new_network("--ipv6", "--broadcast"), new_network("-d", "bridge", "--ipv6")
     owner, peer, rival = attach(here, network), attach(here, network), attach(there, network)
     apart, beside = attach(here, other), attach(here, other)

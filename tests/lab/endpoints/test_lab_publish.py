@@ -39,9 +39,9 @@ PUBLISH = ("--publish", "8080:80", "--publish", "8080:80/udp", "--publish", "900
 
 @pytest.mark.parametrize("driver", ["bridge", "overlay"])
 def test_a_published_port_is_reached_from_everywhere_and_hears_who_asks(
-    lab3: Lab, attach: Attach, new_network: NewNetwork, driver: str
+    lab2: Lab, attach: Attach, new_network: NewNetwork, driver: str
 ) -> None:
-    host, other = lab3.hosts[:2]
+    host, other = lab2.hosts
     network = new_network("-d", driver, "--ipv6")
     web, neighbour = attach(host, network, *PUBLISH), attach(host, network)
     stranger = attach(host, new_network("-d", "bridge"))
@@ -54,8 +54,8 @@ def test_a_published_port_is_reached_from_everywhere_and_hears_who_asks(
         wait_for("the other host shows it", 25, lambda: shown() == [web.endpoint["published"]])
     with served(web):
         outside = [(kind, where, 8080) for kind in BOTH for where in (V4, V6)]
-        assert asked(lab3.lan, *outside) == [LAN_V4, LAN_V6] * 2
-        assert asked(lab3.lan, ("tcp", V4, 9000)) == [LAN_V4]
+        assert asked(lab2.lan, *outside) == [LAN_V4, LAN_V6] * 2
+        assert asked(lab2.lan, ("tcp", V4, 9000)) == [LAN_V4]
         assert asked(other.ns, *outside) == [wires.address(2), wires.address(2, 6)] * 2
         assert asked(host.ns, *outside) == [V4, V6] * 2
         gateway = host.get("networks", network)["gateways"][0]
@@ -71,22 +71,22 @@ def test_a_published_port_is_reached_from_everywhere_and_hears_who_asks(
                 assert asked(neighbour.ns, *outside) == [neighbour.v4, neighbour.v6] * 2
                 assert asked(web.ns, *outside) == gateways * 2
         # what is not published is not reached, by whatever way
-        assert asked(lab3.lan, ("tcp", V4, 80), seconds=1.0)[0] in NOTHING
+        assert asked(lab2.lan, ("tcp", V4, 80), seconds=1.0)[0] in NOTHING
         assert asked(stranger.ns, ("tcp", web.v4, 80), seconds=1.0)[0] in NOTHING
-        wires.ip("-n", lab3.lan, "route", "add", web.v4, "via", V4)
+        wires.ip("-n", lab2.lan, "route", "add", web.v4, "via", V4)
         try:
-            assert asked(lab3.lan, ("tcp", web.v4, 80), seconds=1.0)[0] in NOTHING
+            assert asked(lab2.lan, ("tcp", web.v4, 80), seconds=1.0)[0] in NOTHING
         finally:
-            wires.ip("-n", lab3.lan, "route", "del", web.v4)
+            wires.ip("-n", lab2.lan, "route", "del", web.v4)
     assert "published" not in json.dumps(host.get("diff")["missing"])
 
 
 @pytest.mark.parametrize("filtered", [False, True], ids=["routed", "br_netfilter"])
 def test_a_port_published_on_an_overlay_with_host_access_is_reached_from_everywhere(
-    lab3: Lab, attach: Attach, new_network: NewNetwork, filtered: bool
+    lab2: Lab, attach: Attach, new_network: NewNetwork, filtered: bool
 ) -> None:
     """What the host sends there goes by its own port on the bridge, where br_netfilter would track it once more."""
-    host, other = lab3.hosts[:2]
+    host, other = lab2.hosts
     network = new_network("--ipv6", "--host-access")
     web, neighbour, far = attach(host, network, *PUBLISH), attach(host, network), attach(other, network)
     elsewhere = attach(other, new_network("-d", "bridge", "--ipv6", host=other))
@@ -104,7 +104,7 @@ def test_a_port_published_on_an_overlay_with_host_access_is_reached_from_everywh
         served(web),
         explained(host),
     ):
-        assert asked(lab3.lan, *outside) == [LAN_V4, LAN_V6] * 2
+        assert asked(lab2.lan, *outside) == [LAN_V4, LAN_V6] * 2
         assert asked(other.ns, *outside) == [wires.address(2), wires.address(2, 6)] * 2
         assert asked(host.ns, *outside) == [V4, V6] * 2
         assert asked(host.ns, *direct) == [ip.partition("/")[0] for ip in own["ips"]] * 2
@@ -117,10 +117,10 @@ def test_a_port_published_on_an_overlay_with_host_access_is_reached_from_everywh
 
 @pytest.mark.parametrize("kind", ["bridge", "overlay", "overlay --host-access"])
 def test_a_caller_on_the_lan_reaches_over_v6_whom_the_host_has_not_spoken_with(
-    lab3: Lab, attach: Attach, new_network: NewNetwork, kind: str
+    lab2: Lab, attach: Attach, new_network: NewNetwork, kind: str
 ) -> None:
     """Who is asked for on behalf of others is asked for from a link-local address, so the bridge has one."""
-    host = lab3.hosts[0]
+    host = lab2.hosts[0]
     web = attach(host, new_network("-d", *kind.split(), "--ipv6"), "--publish", "8080:80")
     device = f"mo{'x' if 'access' in kind else ''}{web.devices}"
     question = ("tcp", V6, 8080)
@@ -136,28 +136,28 @@ def test_a_caller_on_the_lan_reaches_over_v6_whom_the_host_has_not_spoken_with(
     (address,) = link_local()
     with served(web), explained(host):
         forget()
-        assert asked(lab3.lan, question) == [LAN_V6]
+        assert asked(lab2.lan, question) == [LAN_V6]
         if kind == "bridge":  # that this is what it takes
             host.kill()
             host.run("ip", "addr", "del", address, "dev", device)
             forget()
-            assert asked(lab3.lan, question, seconds=1.0)[0] in (*NOTHING, "OSError")
+            assert asked(lab2.lan, question, seconds=1.0)[0] in (*NOTHING, "OSError")
             host.start()
             host.wait_in_sync()
             assert link_local() == [address]
             forget()  # or whoever came meanwhile is told that nobody is there
-            assert asked(lab3.lan, question) == [LAN_V6]
-    lab3.hosts[1].wait_alive(len(lab3.hosts))
+            assert asked(lab2.lan, question) == [LAN_V6]
+    lab2.hosts[1].wait_alive(len(lab2.hosts))
 
 
 def test_a_client_that_keeps_its_port_follows_a_publication_to_another_endpoint(
-    lab3: Lab, attach: Attach
+    lab2: Lab, attach: Attach
 ) -> None:
     """The kernel remembers where a client's packets go for as long as he goes on; a name server's clients do."""
-    host = lab3.hosts[0]
+    host = lab2.hosts[0]
 
     def answer(seconds: float = 15.0) -> list[str]:
-        return asked(lab3.lan, *((kind, V4, 5300) for kind in BOTH), seconds=seconds, from_port=5301)
+        return asked(lab2.lan, *((kind, V4, 5300) for kind in BOTH), seconds=seconds, from_port=5301)
 
     publish = ("--publish", "5300:80", "--publish", "5300:80/udp")
     with explained(host):
@@ -175,7 +175,7 @@ FLOATING = {4: ("192.0.2.77", 24), 6: (wires.address(77, 6), 64)}
 
 
 def test_a_port_on_an_address_that_comes_later_is_reached_from_then_on(
-    lab3: Lab, attach: Attach, new_network: NewNetwork
+    lab2: Lab, attach: Attach, new_network: NewNetwork
 ) -> None:
     """As keepalived moves one between hosts, each of which publishes on it."""
     network = new_network("--ipv6")
@@ -184,9 +184,9 @@ def test_a_port_on_an_address_that_comes_later_is_reached_from_then_on(
         for ip, _ in FLOATING.values()
         for flag in ("--publish", f"{f'[{ip}]' if ':' in ip else ip}:80:80")
     ]
-    hosts = lab3.hosts[:2]
+    hosts = lab2.hosts
     webs = [attach(host, network, *flags) for host in hosts]
-    ns = lab3.container("told")
+    ns = lab2.container("told")
     told = hosts[0].meshctl("attach", network, "--netns", f"/run/netns/{ns}", "--publish", "192.0.2.78:80:80")
     assert told.returncode == 0
     assert "192.0.2.78 is not an address of this host" in told.stderr
@@ -198,11 +198,11 @@ def test_a_port_on_an_address_that_comes_later_is_reached_from_then_on(
                 nodad = ("nodad",) if ":" in ip else ()
                 wires.ip("-n", host.ns, "addr", "add", f"{ip}/{length}", "dev", "eth0", *nodad)
             try:
-                assert asked(lab3.lan, *questions) == [LAN_V4, LAN_V6]
+                assert asked(lab2.lan, *questions) == [LAN_V4, LAN_V6]
             finally:
                 for ip, length in FLOATING.values():
                     wires.ip("-n", host.ns, "addr", "del", f"{ip}/{length}", "dev", "eth0")
-                wires.ip("-n", lab3.lan, "neigh", "flush", "all")
+                wires.ip("-n", lab2.lan, "neigh", "flush", "all")
 
 
 MEDIA = range(10_000, 26_384)
@@ -210,10 +210,10 @@ MEDIA = range(10_000, 26_384)
 
 @pytest.mark.long
 def test_a_media_servers_ports_are_published_by_this_version_and_the_released_one(
-    lab3: Lab, attach: Attach, new_network: NewNetwork
+    lab2: Lab, attach: Attach, new_network: NewNetwork
 ) -> None:
     """Said as a range, and one by one as by runtimes."""
-    host, other = lab3.hosts[:2]
+    host, other = lab2.hosts
     network = new_network("--ipv6")
     web = attach(host, network, "--publish", f"{MEDIA[0]}-{MEDIA[-1]}:{MEDIA[0]}-{MEDIA[-1]}/udp")
     one_by_one = [flag for port in MEDIA for flag in ("--publish", f"{port}:{port}/udp")]
@@ -224,26 +224,26 @@ def test_a_media_servers_ports_are_published_by_this_version_and_the_released_on
         server_in(web.ns, SERVER.replace("80)", f"{MEDIA[0]})")),
         server_in(web.ns, SERVER.replace("80)", f"{MEDIA[-1]})")),
     ):
-        assert asked(lab3.lan, *everywhere) == answers
-        with released_package(lab3) as released:
+        assert asked(lab2.lan, *everywhere) == answers
+        with released_package(lab2) as released:
             host.stop()
             host.start(released)
             host.wait_in_sync()
-            assert asked(lab3.lan, *everywhere) == answers
+            assert asked(lab2.lan, *everywhere) == answers
             host.stop()
             host.start()
         host.wait_in_sync()
-        assert asked(lab3.lan, *everywhere) == answers
+        assert asked(lab2.lan, *everywhere) == answers
 
 
-def test_a_named_address_is_the_only_one(lab3: Lab, attach: Attach) -> None:
-    host = lab3.hosts[0]
+def test_a_named_address_is_the_only_one(lab2: Lab, attach: Attach) -> None:
+    host = lab2.hosts[0]
     web = attach(host, "bridge", "--publish", "127.0.0.1:8080:80", "--publish", f"{V4}:8081:80")
     with served(web):
         assert asked(host.ns, ("tcp", "127.0.0.1", 8080))[0] not in NOTHING
         assert asked(host.ns, ("tcp", V4, 8080), seconds=1.0)[0] in NOTHING
-        assert asked(lab3.lan, ("tcp", V4, 8080), seconds=1.0)[0] in NOTHING
-        assert asked(lab3.lan, ("tcp", V4, 8081)) == [LAN_V4]
+        assert asked(lab2.lan, ("tcp", V4, 8080), seconds=1.0)[0] in NOTHING
+        assert asked(lab2.lan, ("tcp", V4, 8081)) == [LAN_V4]
         assert asked(host.ns, ("tcp", "127.0.0.1", 8081), seconds=1.0)[0] in NOTHING
         # route_localnet is on now, and still no container comes to what listens on the host's loopback
         knob = f"/proc/sys/net/ipv4/conf/mo{web.devices}/route_localnet"
@@ -257,10 +257,10 @@ def test_a_named_address_is_the_only_one(lab3: Lab, attach: Attach) -> None:
             assert asked(web.ns, ("tcp", "127.0.0.1", 80), seconds=1.0)[0] in (*NOTHING, "OSError")
 
 
-def test_a_port_that_is_taken_is_refused_at_once_in_one_line(lab3: Lab, attach: Attach) -> None:
-    host = lab3.hosts[0]
+def test_a_port_that_is_taken_is_refused_at_once_in_one_line(lab2: Lab, attach: Attach) -> None:
+    host = lab2.hosts[0]
     web = attach(host, "bridge", "--publish", "8080:80")
-    ns = lab3.container("late")
+    ns = lab2.container("late")
 
     def refused(port: str) -> str:
         done = host.meshctl("attach", "bridge", "--netns", f"/run/netns/{ns}", "--publish", f"{port}:80")
@@ -276,8 +276,8 @@ def test_a_port_that_is_taken_is_refused_at_once_in_one_line(lab3: Lab, attach: 
     wires.ip("netns", "del", ns)
 
 
-def test_a_flushed_ruleset_comes_back_while_traffic_flows(lab3: Lab, attach: Attach) -> None:
-    host = lab3.hosts[0]
+def test_a_flushed_ruleset_comes_back_while_traffic_flows(lab2: Lab, attach: Attach) -> None:
+    host = lab2.hosts[0]
     web = attach(host, "bridge", *PUBLISH)
     held = f"""
 import socket, sys
@@ -288,7 +288,7 @@ for line in sys.stdin:
 """
     repaired = len([e for e in host.events() if e["kind"] == "kernel-repaired"])
     with served(web), subprocess.Popen(
-        ["ip", "netns", "exec", lab3.lan, sys.executable, "-c", held],
+        ["ip", "netns", "exec", lab2.lan, sys.executable, "-c", held],
         stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True,
     ) as flow:  # fmt: skip
         assert flow.stdin is not None
@@ -303,7 +303,7 @@ for line in sys.stdin:
             host.wait_in_sync()
             print("?", file=flow.stdin, flush=True)
             assert flow.stdout.readline().strip() == LAN_V4
-            assert asked(lab3.lan, ("tcp", V4, 8080), ("udp", V4, 8080)) == [LAN_V4] * 2
+            assert asked(lab2.lan, ("tcp", V4, 8080), ("udp", V4, 8080)) == [LAN_V4] * 2
         flow.stdin.close()
     assert "theirs" in host.run("nft", "list", "tables").stdout
     host.run("nft", "delete", "table", "inet", "theirs")
@@ -311,15 +311,15 @@ for line in sys.stdin:
 
 
 def test_endpoints_that_are_kept_apart_reach_each_others_published_ports_and_no_others(
-    lab3: Lab, attach: Attach, new_network: NewNetwork
+    lab2: Lab, attach: Attach, new_network: NewNetwork
 ) -> None:
-    host = lab3.hosts[0]
+    host = lab2.hosts[0]
     network = new_network("-d", "bridge", "--ipv6", "--opt", "isolate-ports=yes")
     web, neighbour = attach(host, network, *PUBLISH), attach(host, network)
     gateways = host.get("networks", network)["gateways"]
     with served(web), bridge_calls_iptables(host, on=False):
         outside = [(kind, where, 8080) for kind in BOTH for where in (V4, V6)]
-        assert asked(lab3.lan, *outside) == [LAN_V4, LAN_V6] * 2
+        assert asked(lab2.lan, *outside) == [LAN_V4, LAN_V6] * 2
         assert asked(neighbour.ns, *outside) == gateways * 2
         beside = [("udp", ip, 80) for ip in web.ips]
         assert all(said in (*NOTHING, "OSError") for said in asked(neighbour.ns, *beside, seconds=0.5))
@@ -376,16 +376,16 @@ print(*read(sock))
 
 
 def test_an_sctp_port_is_published_with_the_source_kept_and_the_answer_from_where_it_was_asked(
-    lab3: Lab, attach: Attach
+    lab2: Lab, attach: Attach
 ) -> None:
     """This kernel has no SCTP sockets: an association's first two packets are made by hand, their checksums too."""
-    host = lab3.hosts[0]
+    host = lab2.hosts[0]
     web = attach(host, "bridge", "--publish", "9900-9901:99-100/sctp")
     argv = ["ip", "netns", "exec", web.ns, sys.executable, "-c", SCTP_SERVER]
     with subprocess.Popen(argv, stdout=subprocess.PIPE, text=True) as server:
         assert server.stdout is not None
         assert server.stdout.readline() == "ready\n"
-        asks = ["ip", "netns", "exec", lab3.lan, sys.executable, "-c", SCTP_CLIENT, V4, "9901"]
+        asks = ["ip", "netns", "exec", lab2.lan, sys.executable, "-c", SCTP_CLIENT, V4, "9901"]
         answer = subprocess.run(asks, capture_output=True, text=True, check=False)
         assert answer.stdout.split() == [V4, "9901", "5000"], answer.stderr
         assert server.stdout.readline().split() == [LAN_V4, "100"]
@@ -467,12 +467,11 @@ def bridge_calls_iptables(host: Host, on: bool) -> Iterator[None]:
         yield
 
 
-@pytest.mark.parametrize("filtered", [False, True], ids=["routed", "br_netfilter"])
-@pytest.mark.parametrize("other", OTHERS)
+@pytest.mark.parametrize(("other", "filtered"), [("docker", True), ("ufw", False), ("firewalld", True)])
 def test_where_another_forward_chain_drops_one_pair_of_accepts_lets_us_through(
-    lab3: Lab, attach: Attach, other: str, filtered: bool
+    lab2: Lab, attach: Attach, other: str, filtered: bool
 ) -> None:
-    host = lab3.hosts[0]
+    host = lab2.hosts[0]
     ruleset, chain = OTHERS[other]
     web, neighbour = attach(host, "bridge", *PUBLISH), attach(host, "bridge")
     before = host.events()
@@ -482,7 +481,7 @@ def test_where_another_forward_chain_drops_one_pair_of_accepts_lets_us_through(
         told = [event for event in host.events() if event not in before]
         assert [e["chain"] for e in told if e["kind"] == "forward-opened"] == [chain]
         assert "kernel-repaired" not in {e["kind"] for e in told}
-        assert asked(lab3.lan, ("tcp", V4, 8080), ("udp", V4, 8080)) == [LAN_V4] * 2
+        assert asked(lab2.lan, ("tcp", V4, 8080), ("udp", V4, 8080)) == [LAN_V4] * 2
         assert asked(neighbour.ns, ("tcp", web.v4, 80)) == [neighbour.v4]
         (gateway,) = host.get("networks", "bridge")["gateways"]
         assert asked(neighbour.ns, ("tcp", V4, 8080)) == [neighbour.v4 if filtered else gateway]
@@ -495,9 +494,9 @@ def test_where_another_forward_chain_drops_one_pair_of_accepts_lets_us_through(
 
 
 def test_a_pair_goes_when_it_is_not_needed_and_is_never_there_when_that_is_turned_off(
-    lab3: Lab, attach: Attach
+    lab2: Lab, attach: Attach
 ) -> None:
-    host = lab3.hosts[0]
+    host = lab2.hosts[0]
     web = attach(host, "bridge", *PUBLISH)
     with other_firewall(host, UFW), served(web):
         wait_for("the pair is there", 25, lambda: accepts(host, "ip filter FORWARD") == 2)
@@ -505,17 +504,17 @@ def test_a_pair_goes_when_it_is_not_needed_and_is_never_there_when_that_is_turne
         host.json("reload")
         wait_for("the pair is gone", 25, lambda: accepts(host, "ip filter FORWARD") == 0)
         host.wait_in_sync()
-        assert asked(lab3.lan, ("tcp", V4, 8080), seconds=1.0)[0] in (*NOTHING, "OSError")
+        assert asked(lab2.lan, ("tcp", V4, 8080), seconds=1.0)[0] in (*NOTHING, "OSError")
         host.stop()
         host.configure(firewall={"open_forward": True})
         host.start()
         wait_for("the pair is back", 25, lambda: accepts(host, "ip filter FORWARD") == 2)
-        assert asked(lab3.lan, ("tcp", V4, 8080)) == [LAN_V4]
+        assert asked(lab2.lan, ("tcp", V4, 8080)) == [LAN_V4]
         host.run("nft", "chain", "ip", "filter", "FORWARD", "{ policy accept; }")
         host.run("nft", "flush", "chain", "ip", "filter", "ufw-reject-forward")
         wait_for("the pair is gone", 25, lambda: accepts(host, "ip filter FORWARD") == 0)
-    for one in lab3.hosts:
-        one.wait_alive(len(lab3.hosts))
+    for one in lab2.hosts:
+        one.wait_alive(len(lab2.hosts))
 
 
 # --- where the kernel refuses -------------------------------------------------------------------------------------
@@ -541,12 +540,12 @@ def table_is_taken(host: Host) -> Iterator[None]:
 
 
 def test_an_endpoint_that_the_kernel_gives_no_guard_is_not_attached(
-    lab3: Lab, attach: Attach, new_network: NewNetwork
+    lab2: Lab, attach: Attach, new_network: NewNetwork
 ) -> None:
-    host = lab3.hosts[0]
+    host = lab2.hosts[0]
     network = new_network("--host-access")
     first = attach(host, network)
-    ns = lab3.container("unguarded")
+    ns = lab2.container("unguarded")
     subnet = ipaddress.ip_network(host.get("networks", network)["subnets"][0])
     own = next(e for e in host.get("endpoints", network=network) if e["ifname"].startswith("mox"))
     used = {first.v4, *(ip.partition("/")[0] for ip in own["ips"])}

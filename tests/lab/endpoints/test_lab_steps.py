@@ -11,8 +11,8 @@ from meshctl.errors import Failed
 from meshctl.lab.daemon import Manager
 
 
-def test_a_daemon_with_only_overlays_never_imports_pyroute2(lab3, attach, new_network):
-    one, two, _ = lab3.hosts
+def test_a_daemon_with_only_overlays_never_imports_pyroute2(lab2, attach, new_network):
+    one, two = lab2.hosts
     one.stop()
     one.start(manager=Manager(environment={"PYTHONPROFILEIMPORTTIME": "1"}))
     network = new_network("--ipv6")
@@ -24,16 +24,16 @@ def test_a_daemon_with_only_overlays_never_imports_pyroute2(lab3, attach, new_ne
     assert [line for line in imported if "pyroute2" in line] == []
 
 
-def test_only_its_own_host_has_steps_for_an_endpoint(lab3, attach, new_network):
-    one, two, _ = lab3.hosts
+def test_only_its_own_host_has_steps_for_an_endpoint(lab2, attach, new_network):
+    one, two = lab2.hosts
     remote = attach(two, new_network()).endpoint["id"]
     state = {"moved": False, "interfaces": {}, "default_routes": []}
     with pytest.raises(Failed, match="on another host"):
         Client(str(one.socket)).post("endpoints", "steps", remote, body=state)
 
 
-def test_concurrent_attaches_to_one_namespace_each_get_a_default_route(lab3, attach, new_network):
-    host = lab3.hosts[0]
+def test_concurrent_attaches_to_one_namespace_each_get_a_default_route(lab2, attach, new_network):
+    host = lab2.hosts[0]
     first, others = attach(host, new_network()), [new_network() for _ in range(3)]
     where = ("--netns", first.path)
     try:

@@ -31,9 +31,9 @@ def sh(ns: str, script: str) -> None:
 
 
 @pytest.fixture
-def client(lab3: Lab) -> Iterator[str]:
+def client(lab1: Lab) -> Iterator[str]:
     """A client that is reachable only through the first host's second uplink, whose MTU is smaller."""
-    host, ns = lab3.hosts[0], lab3.container(f"far{secrets.token_hex(2)}")
+    host, ns = lab1.hosts[0], lab1.container(f"far{secrets.token_hex(2)}")
     wires.ip("-n", host.ns, "link", "add", "eth1", "mtu", "1300", "type", "veth", "peer", "eth0", "netns", ns)
     sh(ns, f"""
         ip link set lo up; ip link set eth0 up
@@ -61,16 +61,16 @@ def client(lab3: Lab) -> Iterator[str]:
     ],
 )
 def test_replies_leave_by_the_uplink_that_the_request_came_from(
-    lab3: Lab, client: str, attach: Attach, new_network: NewNetwork, flags: tuple[str, ...]
+    lab1: Lab, client: str, attach: Attach, new_network: NewNetwork, flags: tuple[str, ...]
 ) -> None:
-    host = lab3.hosts[0]
+    host = lab1.hosts[0]
     web, neighbour = attach(host, new_network("--ipv6", *flags), *PUBLISH), attach(host, "bridge")
     with served(web), explained(host):
         for bridge_netfilter in (0, 1) if Path("/proc/sys/net/bridge").exists() else (None,):
             if bridge_netfilter is not None:
                 sh(host.ns, f"echo {bridge_netfilter} | tee /proc/sys/net/bridge/bridge-nf-call-ip*tables")
             assert asked(client, *EVERY_WAY) == [*CLIENT] * 2
-            assert asked(lab3.lan, ("tcp", V4, 8080), ("udp", V6, 8080)) == [
+            assert asked(lab1.lan, ("tcp", V4, 8080), ("udp", V6, 8080)) == [
                 wires.address(wires.GATEWAY_NUMBER, version) for version in (4, 6)
             ]
             assert asked(neighbour.ns, ("tcp", SECOND[0], 8080)) == [neighbour.v4]
@@ -79,18 +79,18 @@ def test_replies_leave_by_the_uplink_that_the_request_came_from(
 
 @pytest.mark.long
 def test_the_container_learns_the_smaller_mtu_of_the_second_uplink(
-    lab3: Lab, client: str, attach: Attach, new_network: NewNetwork
+    lab1: Lab, client: str, attach: Attach, new_network: NewNetwork
 ) -> None:
-    web = attach(lab3.hosts[0], new_network("-d", "bridge", "--ipv6"), *PUBLISH)
+    web = attach(lab1.hosts[0], new_network("-d", "bridge", "--ipv6"), *PUBLISH)
     with server_in(web.ns, LARGE_ANSWERS):
         assert asked(client, *(("udp", address, 8080) for address in SECOND), seconds=2) == ["x" * 100] * 2
 
 
 @pytest.mark.long
 def test_the_documented_rule_serves_a_default_route_over_both_uplinks(
-    lab3: Lab, client: str, attach: Attach, new_network: NewNetwork
+    lab1: Lab, client: str, attach: Attach, new_network: NewNetwork
 ) -> None:
-    host = lab3.hosts[0]
+    host = lab1.hosts[0]
     manual = (Path(__file__).parents[3] / "docs/networks.md").read_text().splitlines()
     web = attach(host, new_network("-d", "bridge"), *PUBLISH)
     first = wires.address(wires.GATEWAY_NUMBER)

@@ -60,24 +60,24 @@ def check(lab: Lab, *neighbours: Attached) -> None:
 
 @pytest.mark.parametrize("driver", ["bridge", "overlay"])
 def test_a_port_published_with_a_second_network_answers_whoever_asks(
-    lab3: Lab, attach: Attach, new_network: NewNetwork, driver: str
+    lab2: Lab, attach: Attach, new_network: NewNetwork, driver: str
 ) -> None:
-    host = lab3.hosts[0]
+    host = lab2.hosts[0]
     first, second = (new_network("-d", driver, "--ipv6") for _ in range(2))
     web, near, stranger = attach(host, first), attach(host, second), attach(host, "bridge")
     wires.ip("-n", web.ns, "rule", "add", "to", "198.51.100.0/24", "lookup", "77")
     assert len(rules(web)) == 3 + 1 + 2, "one network needs no rules"
     also_on(web, second, "--ifname", "eth1", *PUBLISH)
     with served(web):
-        check(lab3, near)
+        check(lab2, near)
         assert asked(stranger.ns, ("tcp", V4, 8080)) == [stranger.v4]
         leave(web, first)
-        check(lab3, near)
+        check(lab2, near)
         also_on(web, first, "--ifname", "eth0")
-        check(lab3, near)
+        check(lab2, near)
         leave(web, second)
         also_on(web, second, "--ifname", "eth1", *PUBLISH)
-        check(lab3, near)
+        check(lab2, near)
     mine = rules(web)
     assert sum("to 198.51.100.0/24 lookup 77" in rule for rule in mine) == 1, (
         "the container's own rule is there still"
@@ -87,9 +87,9 @@ def test_a_port_published_with_a_second_network_answers_whoever_asks(
 
 
 def test_who_is_on_the_container_s_other_network_reaches_its_published_port_too(
-    lab3: Lab, attach: Attach, new_network: NewNetwork
+    lab2: Lab, attach: Attach, new_network: NewNetwork
 ) -> None:
-    host = lab3.hosts[0]
+    host = lab2.hosts[0]
     networks = [new_network("-d", "bridge", "--ipv6") for _ in range(2)]
     for first, second in (networks, networks[::-1]):
         web, near = attach(host, first, *PUBLISH), attach(host, second)
@@ -102,21 +102,21 @@ def test_who_is_on_the_container_s_other_network_reaches_its_published_port_too(
 
 
 def test_a_network_that_is_never_the_way_out_answers_at_its_published_ports_all_the_same(
-    lab3: Lab, attach: Attach, new_network: NewNetwork
+    lab2: Lab, attach: Attach, new_network: NewNetwork
 ) -> None:
-    host = lab3.hosts[0]
+    host = lab2.hosts[0]
     aside = new_network("-d", "bridge", "--ipv6", "--opt", "default-route=no")
     web = attach(host, aside, *PUBLISH)
     with served(web):
         assert json.loads(wires.ip("-n", web.ns, "-j", "route", "show", "default")) == []
-        check(lab3)
+        check(lab2)
 
 
 def test_what_a_container_begins_takes_its_own_routes_first(
-    lab3: Lab, attach: Attach, new_network: NewNetwork
+    lab2: Lab, attach: Attach, new_network: NewNetwork
 ) -> None:
     """A route by a neighbour on the second network, to a subnet behind it."""
-    host = lab3.hosts[0]
+    host = lab2.hosts[0]
     first, second = new_network("-d", "bridge"), new_network("-d", "bridge", "--opt", "allow=forwarding")
     client, router = attach(host, first), attach(host, second)
     mine = also_on(client, second, "--ifname", "eth1")
@@ -127,26 +127,26 @@ def test_what_a_container_begins_takes_its_own_routes_first(
     leave(client, second)
 
 
-def test_cni_gives_a_second_interface_a_way_of_its_own(lab3: Lab, new_network: NewNetwork) -> None:
-    host = lab3.hosts[0]
+def test_cni_gives_a_second_interface_a_way_of_its_own(lab2: Lab, new_network: NewNetwork) -> None:
+    host = lab2.hosts[0]
     names = [new_network("-d", "bridge", "--ipv6") for _ in range(2)]
     plugin = {"type": "meshd", "capabilities": {"portMappings": True}}
     first, second = (Runtime(host, name, [plugin]) for name in names)
-    ns = lab3.container("cni-ways")
+    ns = lab2.container("cni-ways")
     path = f"/run/netns/{ns}"
     ports = [{"hostPort": 8080, "containerPort": 80, "protocol": kind} for kind in BOTH]
     first.add("c1", path)
     second.add("c1", path, ifname="eth1", portMappings=ports)
     with server_in(ns, SERVER):
-        check(lab3)
+        check(lab2)
         first.delete("c1")
         host.wait_in_sync()
-        check(lab3)
+        check(lab2)
         first.add("c1", path)
-        check(lab3)
+        check(lab2)
         second.delete("c1", "eth1")
         second.add("c1", path, ifname="eth1", portMappings=ports)
-        check(lab3)
+        check(lab2)
     for runtime, ifname in ((first, "eth0"), (second, "eth1")):
         runtime.delete("c1", ifname)
     wires.ip("netns", "del", ns)
@@ -154,9 +154,9 @@ def test_cni_gives_a_second_interface_a_way_of_its_own(lab3: Lab, new_network: N
 
 @pytest.mark.parametrize("flags", [(), pytest.param(("--internal",), marks=pytest.mark.long)])
 def test_two_interfaces_on_one_network_both_answer(
-    lab3: Lab, attach: Attach, new_network: NewNetwork, flags: tuple[str, ...]
+    lab2: Lab, attach: Attach, new_network: NewNetwork, flags: tuple[str, ...]
 ) -> None:
-    here, there = lab3.hosts[:2]
+    here, there = lab2.hosts
     network = new_network("--ipv6", *flags)
     first, near, far = attach(here, network), attach(here, network), attach(there, network)
     wires.ip("netns", "exec", first.ns, "sh", "-c", "echo 1 >/proc/sys/net/ipv4/conf/all/rp_filter")
@@ -170,8 +170,8 @@ def test_two_interfaces_on_one_network_both_answer(
             assert asked(far.ns, *questions) == [far.v6 if address == second.v6 else far.v4] * 2
 
 
-def test_two_interfaces_from_cni_on_one_network_both_answer(lab3: Lab, attach: Attach, overlay: str) -> None:
-    host, ns = lab3.hosts[0], lab3.container("cni-twice")
+def test_two_interfaces_from_cni_on_one_network_both_answer(lab2: Lab, attach: Attach, overlay: str) -> None:
+    host, ns = lab2.hosts[0], lab2.container("cni-twice")
     runtime, near = Runtime(host, overlay, [{"type": "meshd"}]), attach(host, overlay)
     results = [runtime.add("c2", f"/run/netns/{ns}", ifname=name) for name in ("eth0", "eth1")]
     addresses = [each["address"].partition("/")[0] for result in results for each in result["ips"]]

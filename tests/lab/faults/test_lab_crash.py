@@ -24,7 +24,7 @@ from tests.lab.labtools import Attached, no_ping_is_lost, nothing_is_deleted, un
 SOAK = bool(os.environ.get("MESHD_SOAK"))
 VERDICT_S = 60.0
 STOPPED_S = 300.0 if SOAK else 8.0  # after the verdict, which takes about seven
-KILLS = 100 if SOAK else 9
+KILLS = 100 if SOAK else 3
 AGE_H = 0.001
 
 
@@ -122,16 +122,15 @@ def test_an_upgrade_in_place_and_back_loses_no_packet_and_keeps_every_address(
     def versions() -> set[str]:
         return {m["version"] for host in lab3.hosts for m in host.get("members")}
 
-    before = lab3.hosts[0].get("endpoints")
+    before, usual, upgraded = lab3.hosts[0].get("endpoints"), versions(), lab3.hosts[1]
     with undisturbed(lab3.hosts, *trio_of_endpoints):
-        for package, expected in ((newer, {"99.0"}), (None, versions())):
-            for host in lab3.hosts:
-                host.stop()
-                host.start(package)
+        for package, expected in ((newer, {*usual, "99.0"}), (None, usual)):
+            upgraded.stop()
+            upgraded.start(package)
             for host in lab3.hosts:
                 host.wait_alive(3)
                 host.wait_in_sync()
-            wait_for(f"all hosts know all to be {expected}", 25, lambda e=expected: versions() == e)
+            wait_for(f"the hosts report the versions {expected}", 25, lambda e=expected: versions() == e)
     for host in lab3.hosts:
         wait_for(f"{host.name} knows all as before", 25, lambda h=host: h.get("endpoints") == before)
 

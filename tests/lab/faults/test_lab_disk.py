@@ -21,10 +21,10 @@ BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 
 
 @pytest.fixture
-def small(lab3: Lab, tmp_path: Path) -> Iterator[Host]:
+def small(lab2: Lab, tmp_path: Path) -> Iterator[Host]:
     """The second host, its state on a small ext4 of its own."""
-    host = lab3.hosts[1]
-    disk, place = tmp_path / "disk", ROOT / f"disk-{lab3.id}"
+    host = lab2.hosts[1]
+    disk, place = tmp_path / "disk", ROOT / f"disk-{lab2.id}"
     state = host.dir / "state"
     host.stop()
     with disk.open("wb") as file:
@@ -48,7 +48,7 @@ def small(lab3: Lab, tmp_path: Path) -> Iterator[Host]:
         host.configure(host={"state_dir": str(place / "state")})
         host.start()
         yield host
-        to_its_own_disk(lab3, host)
+        to_its_own_disk(lab2, host)
         host.wait_in_sync()
     finally:
         run(*host.typed("umount", place))
@@ -90,12 +90,12 @@ def refused(host: Host, network: str, path: str, why: str) -> None:
 
 
 def test_a_disk_that_fills_up_takes_releases_and_no_new_endpoint_and_loses_nothing(
-    lab3: Lab, small: Host, overlay: str, trio_of_endpoints: list[Attached]
+    lab2: Lab, small: Host, overlay: str, pair_of_endpoints: list[Attached]
 ) -> None:
-    first = lab3.hosts[0]
-    late = f"/run/netns/{lab3.container('late')}"
-    going = small.json("attach", overlay, "--netns", f"/run/netns/{lab3.container('going')}")
-    with pings_between(*trio_of_endpoints):
+    first = lab2.hosts[0]
+    late = f"/run/netns/{lab2.container('late')}"
+    going = small.json("attach", overlay, "--netns", f"/run/netns/{lab2.container('going')}")
+    with pings_between(*pair_of_endpoints):
         ballast = state_of(small).parent / "ballast"
         with ballast.open("wb", buffering=0) as file, suppress(OSError):
             for _ in range(DISK_MIB * 1024):
@@ -111,8 +111,8 @@ def test_a_disk_that_fills_up_takes_releases_and_no_new_endpoint_and_loses_nothi
         wait_for("host1 sees it go", 25, lambda: going["id"] not in ids(first, overlay))
         small.kill()  # what was released on a full disk stays so
         small.start()
-        for host in lab3.hosts:
-            host.wait_alive(3)
+        for host in lab2.hosts:
+            host.wait_alive(2)
         assert going["id"] not in ids(small, overlay)
         refused(small, overlay, late, "No space left on device")
 
@@ -121,15 +121,15 @@ def test_a_disk_that_fills_up_takes_releases_and_no_new_endpoint_and_loses_nothi
         small.json("attach", overlay, "--netns", late)
         small.json("detach", overlay, "--netns", late)
         first.json("network", "rm", "made-meanwhile")
-        wait_for("all agree", 25, lambda: len({host.status()["digest"] for host in lab3.hosts}) == 1)
+        wait_for("all agree", 25, lambda: len({host.status()["digest"] for host in lab2.hosts}) == 1)
 
 
 @pytest.mark.long
 def test_a_host_whose_disk_is_full_to_the_last_block_comes_back_after_a_reboot(
-    lab3: Lab, small: Host, overlay: str
+    lab2: Lab, small: Host, overlay: str
 ) -> None:
     """What an earlier boot left is then to be released, and there is no room to write that down."""
-    went = lab3.container("went")
+    went = lab2.container("went")
     for number in range(MORE_THAN_A_BLOCK):
         small.json("attach", overlay, "--netns", f"/run/netns/{went}", "--ifname", f"eth{number}")
     small.kill()
@@ -139,13 +139,13 @@ def test_a_host_whose_disk_is_full_to_the_last_block_comes_back_after_a_reboot(
     with ballast.open("wb", buffering=0) as file, suppress(OSError):
         for _ in range(DISK_MIB * 1024):
             file.write(bytes(1024))
-    other = ROOT / f"boot-{lab3.id}"
+    other = ROOT / f"boot-{lab2.id}"
     other.write_text("99999999-8888-7777-6666-555555555555\n")
     other.chmod(0o644)
-    lab3.mounts[other] = BOOT_ID
+    lab2.mounts[other] = BOOT_ID
     try:
         small.start()
-        small.wait_alive(3)
+        small.wait_alive(2)
         wait_for(
             "status says so", 25, lambda: any("No space left" in line for line in small.status()["health"])
         )
@@ -154,7 +154,7 @@ def test_a_host_whose_disk_is_full_to_the_last_block_comes_back_after_a_reboot(
         small.start()  # else its links are missed for a while first
         assert ids(small, overlay) == set()
     finally:
-        del lab3.mounts[other]
+        del lab2.mounts[other]
         small.stop()
         small.start()
         other.unlink()
@@ -170,10 +170,10 @@ def fill_the_last_block(host: Host, network: str, path: str) -> None:
 
 
 def test_a_disk_that_breaks_stops_what_needs_it_and_nothing_else(
-    lab3: Lab, small: Host, trio_of_endpoints: list[Attached]
+    lab2: Lab, small: Host, pair_of_endpoints: list[Attached]
 ) -> None:
-    first = lab3.hosts[0]
-    with undisturbed(lab3.hosts, *trio_of_endpoints):
+    first = lab2.hosts[0]
+    with undisturbed(lab2.hosts, *pair_of_endpoints):
         run(
             "mount", "-o", "remount,abort", state_of(small).parent
         )  # as ext4 does itself on an error: read-only
@@ -194,9 +194,9 @@ def test_a_disk_that_breaks_stops_what_needs_it_and_nothing_else(
         small.wait_network("made-meanwhile")
         first.json("network", "rm", "made-meanwhile")
         assert first.meshctl("network", "inspect", "not-made").returncode == 1
-        for host in lab3.hosts:
-            host.wait_alive(3)
+        for host in lab2.hosts:
+            host.wait_alive(2)
             host.wait_in_sync()
-    to_its_own_disk(lab3, small)
+    to_its_own_disk(lab2, small)
     wait_for("all is well again", 25, lambda: small.status()["health"] == [])
     small.wait_in_sync()

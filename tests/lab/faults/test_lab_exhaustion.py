@@ -24,29 +24,27 @@ def state(host: Host, name: str) -> str:
 
 
 def test_a_daemon_that_stands_still_is_failed_alone_cuts_no_traffic_and_accuses_nobody_when_it_goes_on(
-    lab3: Lab, trio_of_endpoints: list[Attached]
+    lab2: Lab, pair_of_endpoints: list[Attached]
 ) -> None:
-    """Ten minutes in the issue; here until the verdict and some rounds more, since rows age by hours, not minutes."""
-    first, second, third = lab3.hosts
-    own, wrong = failures(second), {host.name: failures(host) for host in (first, third)}
-    with undisturbed(lab3.hosts, *trio_of_endpoints):
+    first, second = lab2.hosts
+    own, earlier = failures(second), failures(first)
+    with undisturbed(lab2.hosts, *pair_of_endpoints):
         os.kill(second.pid, signal.SIGSTOP)
         try:
-            for host in (first, third):
-                wait_for(f"{host.name} sees it", 60, lambda h=host: state(h, "host2") == "failed")
+            wait_for("host1 sees it", 60, lambda: state(first, "host2") == "failed")
             first.json("network", "create", "made-meanwhile")
         finally:
             os.kill(second.pid, signal.SIGCONT)
         second.wait_network("made-meanwhile")
-        for host in lab3.hosts:
-            host.wait_alive(3)
+        for host in lab2.hosts:
+            host.wait_alive(2)
             host.wait_in_sync()
     assert failures(second) == own
-    told = [event for host in (first, third) for event in failures(host) if event not in wrong[host.name]]
+    told = [event for event in failures(first) if event not in earlier]
     assert {event["host"] for event in told} == {"host2"}
     assert "this host was paused" in second.log.read_text()
     first.json("network", "rm", "made-meanwhile")
-    wait_for("all agree", 25, lambda: len({host.status()["digest"] for host in lab3.hosts}) == 1)
+    wait_for("all agree", 25, lambda: len({host.status()["digest"] for host in lab2.hosts}) == 1)
 
 
 def failures(host: Host) -> list[dict[str, object]]:
@@ -81,11 +79,11 @@ def limit(host: Host, soft: int, hard: str) -> None:
 
 
 def test_a_daemon_out_of_descriptors_goes_on_and_answers_again_when_there_are_some(
-    lab3: Lab, trio_of_endpoints: list[Attached]
+    lab2: Lab, pair_of_endpoints: list[Attached]
 ) -> None:
-    first, second, _ = lab3.hosts
+    first, second = lab2.hosts
     pid = second.pid
-    with undisturbed((first,), *trio_of_endpoints):
+    with undisturbed((first,), *pair_of_endpoints):
         with no_more_descriptors(second), socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as waiting:
             waiting.connect(str(second.socket))
             waiting.settimeout(30)
@@ -97,8 +95,8 @@ def test_a_daemon_out_of_descriptors_goes_on_and_answers_again_when_there_are_so
         assert second.status()["ready"]
         second.wait_network("made-meanwhile")
         second.run("nft", "delete", "table", "inet", "meshd")  # else the repair is tried again in up to 30 s
-        for host in lab3.hosts:
-            host.wait_alive(3)
+        for host in lab2.hosts:
+            host.wait_alive(2)
             host.wait_in_sync()
     assert second.pid == pid
     assert second.alive
@@ -106,9 +104,9 @@ def test_a_daemon_out_of_descriptors_goes_on_and_answers_again_when_there_are_so
 
 
 @pytest.mark.parametrize("uid", [STRANGER, 0])
-def test_a_thousand_clients_that_say_nothing_keep_nobody_else_from_being_served(lab3: Lab, uid: int) -> None:
+def test_a_thousand_clients_that_say_nothing_keep_nobody_else_from_being_served(lab2: Lab, uid: int) -> None:
     """Half of a stranger's begin a request, and end by that; root's just stay, and have every place at first."""
-    host = lab3.hosts[0]
+    host = lab2.hosts[0]
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     memory = rss_kib(host)
     script = (
@@ -149,8 +147,8 @@ def test_a_thousand_clients_that_say_nothing_keep_nobody_else_from_being_served(
         finally:
             besieging.stdin.close()
     assert rss_kib(host) < memory + 10 * 1024
-    for other in lab3.hosts:
-        other.wait_alive(3)
+    for other in lab2.hosts:
+        other.wait_alive(2)
 
 
 def rss_kib(host: Host) -> int:

@@ -110,21 +110,14 @@ def test_a_partition_heals_by_itself_and_what_both_sides_made_is_merged(
 
 DELETED: dict[str, Callable[[str, Attached, Attached], tuple[str, ...]]] = {
     "a row of a vxlan device": lambda net, _, far: ("bridge", "fdb", "del", far.mac, "dev", f"mv{net}", "self"),
-    "a row of a bridge port": lambda net, _, far: ("bridge", "fdb", "del", far.mac, "dev", f"mv{net}", "master"),
-    "a neighbour": lambda net, _, far: ("ip", "neigh", "del", far.v4, "dev", f"mo{net}"),
     "a neighbour of v6": lambda net, _, far: ("ip", "neigh", "del", far.v6, "dev", f"mo{net}"),
-    "a local endpoint's row": lambda _, near, far: (
-        "bridge", "fdb", "del", near.mac, "dev", f"mh{near.endpoint['id'][:8]}", "master",
-    ),
     "the vxlan device": lambda net, _, far: ("ip", "link", "del", f"mv{net}"),
     "the bridge": lambda net, _, far: ("ip", "link", "del", f"mo{net}"),
-    "an endpoint's place on the bridge": lambda _, near, far: (
-        "ip", "link", "set", f"mh{near.endpoint['id'][:8]}", "nomaster",
-    ),
-    "the bridge being up": lambda net, _, far: ("ip", "link", "set", f"mo{net}", "down"),
     "the firewall's table": lambda *_: ("nft", "delete", "table", "inet", "meshd"),
 }  # fmt: skip
-"""What somebody may delete by hand, and how: (network id's digits, endpoint here, endpoint elsewhere)."""
+"""What somebody may delete by hand, and how: (network id's digits, endpoint here, endpoint elsewhere).
+
+The other kinds of damage are in tests/kernel: test_kernel_watch.py detects them and test_kernel_apply.py repairs them."""
 
 
 @pytest.mark.parametrize("what", DELETED)

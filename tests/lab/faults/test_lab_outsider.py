@@ -35,7 +35,7 @@ def outside(lab: Lab, **what: Any) -> Any:
 
 def refused(host: Host, *reasons: str) -> int:
     """How many datagrams a host has refused for these reasons."""
-    text = host.run("meshctl", "metrics").stdout
+    text = host.meshctl("metrics").stdout
     found = re.findall(r'meshd_refused_total\{reason="([^"]+)"\} ([0-9.e+]+)', text)
     return int(sum(float(count) for reason, count in found if not reasons or reason in reasons))
 

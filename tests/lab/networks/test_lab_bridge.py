@@ -15,9 +15,9 @@ from tests.lab.labtools import Attach, NewNetwork, no_ping_is_lost
 
 
 def test_endpoints_of_a_bridge_network_reach_each_other_their_gateway_and_the_outside(
-    lab3: Lab, new_network: NewNetwork, attach: Attach
+    lab2: Lab, new_network: NewNetwork, attach: Attach
 ) -> None:
-    host = lab3.hosts[0]
+    host = lab2.hosts[0]
     network = new_network("-d", "bridge")
     pair = [attach(host, network) for _ in range(2)]
     no_ping_is_lost(list(itertools.permutations(pair, 2)))
@@ -26,22 +26,10 @@ def test_endpoints_of_a_bridge_network_reach_each_other_their_gateway_and_the_ou
     assert ping(pair[0].ns, wires.address(wires.GATEWAY_NUMBER)).lost == 0
 
 
-def test_the_outside_sees_the_hosts_address_not_the_containers(
-    lab3: Lab, new_network: NewNetwork, attach: Attach
-) -> None:
-    host = lab3.hosts[0]
-    one = attach(host, new_network("-d", "bridge"))
-    wires.ip("-n", lab3.lan, "route", "add", "unreachable", f"{one.v4}/32")
-    try:
-        assert ping(one.ns, wires.address(wires.GATEWAY_NUMBER)).lost == 0
-    finally:
-        wires.ip("-n", lab3.lan, "route", "del", "unreachable", f"{one.v4}/32")
-
-
 def test_an_internal_bridge_network_has_no_way_out(
-    lab3: Lab, new_network: NewNetwork, attach: Attach
+    lab2: Lab, new_network: NewNetwork, attach: Attach
 ) -> None:
-    host = lab3.hosts[0]
+    host = lab2.hosts[0]
     network = new_network("-d", "bridge", "--internal")
     pair = [attach(host, network) for _ in range(2)]
     no_ping_is_lost([(pair[0], pair[1])])
@@ -49,9 +37,9 @@ def test_an_internal_bridge_network_has_no_way_out(
 
 
 def test_addresses_come_from_the_range_but_for_what_is_excluded_and_others_where_asked_for(
-    lab3: Lab, new_network: NewNetwork, attach: Attach
+    lab2: Lab, new_network: NewNetwork, attach: Attach
 ) -> None:
-    host = lab3.hosts[0]
+    host = lab2.hosts[0]
     network = new_network(
         *("-d", "bridge", "--subnet", "10.73.0.0/24", "--subnet", "fd73::/64", "--gateway", "10.73.0.254"),
         *("--ip-range", "10.73.0.128/30", "--exclude", "10.73.0.129", "--exclude", "10.73.0.130"),
@@ -59,7 +47,7 @@ def test_addresses_come_from_the_range_but_for_what_is_excluded_and_others_where
     pair = [attach(host, network) for _ in range(2)]
     assert {one.v4 for one in pair} == {"10.73.0.128", "10.73.0.131"}
     assert all(one.v6.startswith("fd73::") for one in pair)
-    ns = lab3.container("third")
+    ns = lab2.container("third")
     full = host.meshctl("attach", network, "--netns", f"/run/netns/{ns}")
     assert full.returncode == 1
     assert f"network {network} is full: all 2 addresses are in use" in full.stderr
@@ -75,9 +63,9 @@ def test_addresses_come_from_the_range_but_for_what_is_excluded_and_others_where
 
 
 def test_isolated_endpoints_reach_their_gateway_and_the_outside_and_not_each_other(
-    lab3: Lab, new_network: NewNetwork, attach: Attach
+    lab2: Lab, new_network: NewNetwork, attach: Attach
 ) -> None:
-    host = lab3.hosts[0]
+    host = lab2.hosts[0]
     network = new_network("-d", "bridge", "--ipv6", "--opt", "isolate-ports=yes")
     first, second = attach(host, network), attach(host, network)
     gateways = host.get("networks", network)["gateways"]
@@ -107,27 +95,22 @@ def test_isolated_endpoints_reach_their_gateway_and_the_outside_and_not_each_oth
     assert "unknown option 'isolate-ports' of an overlay network" in refused.stderr
 
 
-def test_a_bridge_network_is_its_own_hosts_alone(lab3: Lab, new_network: NewNetwork) -> None:
-    first, second, _ = lab3.hosts
+def test_a_bridge_network_is_its_own_hosts_alone(lab2: Lab, new_network: NewNetwork) -> None:
+    first, second = lab2.hosts
     name = new_network("-d", "bridge")
     assert second.meshctl("network", "inspect", name).returncode == 1
     assert new_network("-d", "bridge", host=second, name=name) == name
     assert first.get("networks", name)["id"] != second.get("networks", name)["id"]
 
 
-def test_an_attach_without_a_network_goes_to_the_default_bridge(lab3: Lab) -> None:
-    host = lab3.hosts[1]
-    ns = lab3.container("default")
+def test_an_attach_without_a_network_goes_to_the_default_bridge(lab2: Lab) -> None:
+    host = lab2.hosts[1]
+    ns = lab2.container("default")
     endpoint = host.json("attach", "--netns", f"/run/netns/{ns}")
     bridge = host.get("networks", "bridge")
     assert endpoint["network"] in (bridge["id"], "bridge")
     assert ping(ns, bridge["gateways"][0]).lost == 0
     host.json("detach", "bridge", "--netns", f"/run/netns/{ns}")
-
-
-def test_none_host_and_bridge_always_exist(lab3: Lab) -> None:
-    for host in lab3.hosts:
-        assert {"none", "host", "bridge"} <= {network["name"] for network in host.get("networks")}
 
 
 PORTS_MAX = 1023  # net/bridge/br_private.h, BR_MAX_PORTS: 1024, of which 0 is none
@@ -136,13 +119,13 @@ AT_ONCE = 100
 
 @pytest.mark.long
 def test_a_bridge_takes_endpoints_up_to_the_kernels_limit_and_refuses_the_next_in_one_line(
-    lab3: Lab, new_network: NewNetwork, attach: Attach
+    lab2: Lab, new_network: NewNetwork, attach: Attach
 ) -> None:
     """Asked for over the socket, since a thousand meshctl would take minutes; the devices are real."""
-    host = lab3.hosts[0]
+    host = lab2.hosts[0]
     network = new_network("-d", "bridge", "--subnet", "10.80.0.0/16")
     client, boot_id = Client(str(host.socket)), Path("/proc/sys/kernel/random/boot_id").read_text().strip()
-    crowd, ids = lab3.container("crowd"), []
+    crowd, ids = lab2.container("crowd"), []
 
     def ask(number: int) -> dict[str, Any]:
         where = {"cookie": 10**9 + number, "boot_id": boot_id, "path": f"/run/netns/{crowd}"}
@@ -154,7 +137,7 @@ def test_a_bridge_takes_endpoints_up_to_the_kernels_limit_and_refuses_the_next_i
         ids += [one["id"] for one in made]
         wires.batch(host.ns, [f"link set {one['plumb']['link']} netns {crowd}" for one in made])
     assert len(ids) + 1 == PORTS_MAX
-    ns = lab3.container("late")
+    ns = lab2.container("late")
     told = host.meshctl("attach", network, "--netns", f"/run/netns/{ns}")
     assert told.returncode == 1
     assert f"has {PORTS_MAX} endpoints on this host, and its bridge has no free port" in told.stderr

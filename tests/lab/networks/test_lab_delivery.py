@@ -186,8 +186,15 @@ def configure(lab, offload, br_netfilter, firewall):
         host.wait_in_sync()
 
 
-@pytest.mark.parametrize(("br_netfilter", "firewall"), [(False, "like-ufw"), *((True, f) for f in FIREWALLS)])
-@pytest.mark.parametrize("offload", OFFLOADS)
+def combinations():
+    """`make test` varies the offloads under one firewall, and the firewalls without offloads. The rest is `long`."""
+    for offload in OFFLOADS:
+        for br_netfilter, firewall in [(False, "like-ufw"), *((True, name) for name in FIREWALLS)]:
+            usual = offload == "off" or firewall == "like-kube-proxy"
+            yield pytest.param(offload, br_netfilter, firewall, marks=() if usual else pytest.mark.long)
+
+
+@pytest.mark.parametrize(("offload", "br_netfilter", "firewall"), list(combinations()))
 def test_containers_receive_what_a_cable_delivers(
     lab, containers, over_a_cable, offload, br_netfilter, firewall
 ):

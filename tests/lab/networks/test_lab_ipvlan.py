@@ -7,7 +7,6 @@ import pytest
 
 from meshctl.errors import Failed
 from meshctl.lab import wires
-from meshctl.lab.cluster import Lab
 from meshctl.lab.host import wait_for
 from meshctl.lab.ping import ping
 from tests.lab.labtools import no_ping_is_lost
@@ -22,27 +21,19 @@ IPVLAN = ("-d", "ipvlan", "--parent", "eth1")
 WAIT_S = 45
 
 
-@pytest.fixture(scope="module")
-def lab3(tmp_path_factory):
-    """Two hosts are enough, and the guest that runs these tests is slow."""
-    lab = Lab.up(2, tmp_path_factory.mktemp("lab2") / "lab")
-    yield lab
-    lab.down()
-
-
 @pytest.fixture
-def lan(lab3, request):
+def lan(lab2, request):
     """Connect eth1 of both hosts to a switch that is also the router, and return the switch's namespace."""
-    switch = lab3.container(f"lan{abs(hash(request.node.name)) % 10**6}")
+    switch = lab2.container(f"lan{abs(hash(request.node.name)) % 10**6}")
     wires.batch(switch, [
         "link add sw address 02:00:00:00:00:fe up type bridge mcast_snooping 0",
         f"addr add {ROUTER}/24 dev sw", f"addr add {ROUTER6}/64 dev sw nodad",
-        *(f"link add p{h.number} up master sw type veth peer name eth1 netns {h.ns}" for h in lab3.hosts),
+        *(f"link add p{h.number} up master sw type veth peer name eth1 netns {h.ns}" for h in lab2.hosts),
     ])  # fmt: skip
-    for host in lab3.hosts:
+    for host in lab2.hosts:
         wires.batch(host.ns, ["link set eth1 up", *addresses(host.number, "eth1")])
     yield switch
-    for host in lab3.hosts:
+    for host in lab2.hosts:
         wires.ip("-n", host.ns, "link", "del", "eth1")
 
 
@@ -93,9 +84,9 @@ def detach(end):
 
 @pytest.mark.guest("ipvlan")
 def test_l2_endpoints_reach_each_other_and_their_host_and_follow_the_parents_mac(
-    lab3, lan, new_network, attach
+    lab2, lan, new_network, attach
 ):
-    one, two = lab3.hosts
+    one, two = lab2.hosts
     network = new_network(*IPVLAN, *ON_THE_LAN, "--host-access")
     a, b, c = attach(one, network), attach(two, network), attach(one, network)
     no_ping_is_lost([(a, b), (a, c)], 1)
@@ -122,8 +113,8 @@ def test_l2_endpoints_reach_each_other_and_their_host_and_follow_the_parents_mac
 
 @pytest.mark.guest("ipvlan")
 @pytest.mark.parametrize(("mode", "subnets"), [("l3", OWN_SUBNETS), ("l3s", ON_THE_LAN)], ids=["l3", "l3s"])
-def test_hosts_route_to_each_others_endpoints(lab3, lan, new_network, attach, mode, subnets):
-    one, two = lab3.hosts
+def test_hosts_route_to_each_others_endpoints(lab2, lan, new_network, attach, mode, subnets):
+    one, two = lab2.hosts
     network = new_network(*IPVLAN, "--mode", mode, *subnets, "--host-access")
     a, b = attach(one, network), attach(two, network)
     reaches(b.ns, *a.ips)
@@ -143,8 +134,8 @@ def test_hosts_route_to_each_others_endpoints(lab3, lan, new_network, attach, mo
 
 
 @pytest.mark.guest("ipvlan")
-def test_another_programs_ipvlan_keeps_its_mode(lab3, lan, new_network, attach):
-    host, other, ns = lab3.hosts[0], lab3.container("their-ipvlan"), lab3.container("refused")
+def test_another_programs_ipvlan_keeps_its_mode(lab2, lan, new_network, attach):
+    host, other, ns = lab2.hosts[0], lab2.container("their-ipvlan"), lab2.container("refused")
     wires.batch(host.ns, [f"link add link eth1 name theirs netns {other} type ipvlan mode l2"])
     routed = new_network(*IPVLAN, "--mode", "l3", *OWN_SUBNETS, "--host-access")
     assert "ipvlan theirs in another network namespace in mode l2" in refusal(host, routed, ns)
@@ -156,9 +147,9 @@ def test_another_programs_ipvlan_keeps_its_mode(lab3, lan, new_network, attach):
 @pytest.mark.guest("ipvlan", "vlan")
 @pytest.mark.parametrize("driver", ["macvlan", "ipvlan"])
 def test_a_vlan_is_probed_in_both_families_and_deleted_only_when_unused(
-    lab3, lan, new_network, attach, driver
+    lab2, lan, new_network, attach, driver
 ):
-    host, other = lab3.hosts[0], lab3.container(f"beside-{driver}")
+    host, other = lab2.hosts[0], lab2.container(f"beside-{driver}")
     wires.batch(
         lan, ["link add link sw name sw.10 up type vlan id 10", "addr flush dev sw", *addresses(50, "sw.10")]
     )
@@ -194,9 +185,9 @@ def mode_of(end):
 
 @pytest.mark.guest("ipvlan", "bond")
 @pytest.mark.parametrize(("driver", "fail_over_mac"), [("macvlan", "none"), ("ipvlan", "active")])
-def test_endpoints_on_a_bond_survive_a_failover(lab3, lan, new_network, attach, driver, fail_over_mac):
+def test_endpoints_on_a_bond_survive_a_failover(lab2, lan, new_network, attach, driver, fail_over_mac):
     """With fail_over_mac=active the bond, and so each ipvlan, gets another MAC at a failover."""
-    host, bond = lab3.hosts[0], f"bond-{driver}"
+    host, bond = lab2.hosts[0], f"bond-{driver}"
     wires.batch(lan, [f"link add q1 up master sw type veth peer name {bond}2 netns {host.ns}"])
     wires.batch(host.ns, [
         f"link add {bond} type bond mode active-backup miimon 100 fail_over_mac {fail_over_mac}",
@@ -212,7 +203,7 @@ def test_endpoints_on_a_bond_survive_a_failover(lab3, lan, new_network, attach, 
     )
     reaches(lan, *end.ips)
     port = new_network("-d", driver, "--parent", "eth1", *OWN_SUBNETS)
-    assert f"is a port of bond {bond}" in refusal(host, port, lab3.container(bond))
+    assert f"is a port of bond {bond}" in refusal(host, port, lab2.container(bond))
 
 
 def active_port(host, bond):

@@ -81,8 +81,8 @@ def of_host(host: Host) -> Party:
 
 
 @pytest.fixture
-def world(lab3: Lab, new_network: NewNetwork, attach: Attach) -> World:
-    here, there, _ = lab3.hosts
+def world(lab2: Lab, new_network: NewNetwork, attach: Attach) -> World:
+    here, there = lab2.hosts
     networks = [(here, name, flags) for name, flags in OF_THE_CLUSTER.items()]
     networks += [(host, name, flags) for host in (here, there) for name, flags in OF_A_HOST.items()]
     wanted = [(f"{network} {place}", network, host) for network in NETWORKS
@@ -96,8 +96,8 @@ def world(lab3: Lab, new_network: NewNetwork, attach: Attach) -> World:
     first, second = of_host(here), of_host(there)
     lan_ips = {version: wires.address(wires.GATEWAY_NUMBER, version) for version in FAMILIES}
     bridge = wires.LAN_BRIDGE
-    outside = Party("outside", "outside", lan_ips, mac_of(lab3.lan, bridge), bridge,
-                    ("ip", "netns", "exec", lab3.lan), (bridge,))  # fmt: skip
+    outside = Party("outside", "outside", lan_ips, mac_of(lab2.lan, bridge), bridge,
+                    ("ip", "netns", "exec", lab2.lan), (bridge,))  # fmt: skip
     alone = Party("none", "none", {}, b"", "lo", tuple(here.argv("meshctl", "run", "none", "--")), ("lo",))
     sources = {network: ends[f"{network} source"] for network in NETWORKS}
     targets = {(network, place): ends[f"{network} {place}"] for network in NETWORKS for place in PLACES}
@@ -114,8 +114,8 @@ def world(lab3: Lab, new_network: NewNetwork, attach: Attach) -> World:
                 if network in ("sea", "sky", "pier", "well")
             )
         )
-    open_ways(lab3, targets, (here, there))
-    return World(lab3, {"none": alone, "host": first, **sources, "outside": outside}, targets, gateways, bridges,
+    open_ways(lab2, targets, (here, there))
+    return World(lab2, {"none": alone, "host": first, **sources, "outside": outside}, targets, gateways, bridges,
                  shown["sea"]["vni"])  # fmt: skip
 
 

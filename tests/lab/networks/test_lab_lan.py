@@ -23,23 +23,23 @@ def yard(new_network: NewNetwork) -> str:
 
 
 @pytest.fixture
-def stranger(lab3: Lab) -> Iterator[str]:
+def stranger(lab2: Lab) -> Iterator[str]:
     """A machine on the LAN that nobody told about meshd; its MAC."""
-    ns, port = lab3.container("stranger"), "stranger0"
-    wires.batch(lab3.lan, [
+    ns, port = lab2.container("stranger"), "stranger0"
+    wires.batch(lab2.lan, [
         f"link add {port} type veth peer name eth0 netns {ns}",
         f"link set {port} master {wires.LAN_BRIDGE} up",
     ])  # fmt: skip
     wires.batch(ns, [f"addr add {STRANGER}/24 dev eth0", "link set eth0 up"])
     link = wires.ip("-n", ns, "-o", "link", "show", "dev", "eth0")
     yield link.partition("link/ether ")[2].split()[0]
-    wires.ip("-n", lab3.lan, "link", "del", port)
+    wires.ip("-n", lab2.lan, "link", "del", port)
 
 
 def test_endpoints_of_all_hosts_and_the_lans_router_reach_each_other(
-    lab3: Lab, yard: str, attach: Attach
+    lab2: Lab, yard: str, attach: Attach
 ) -> None:
-    ends = [attach(host, yard) for host in lab3.hosts for _ in range(2)]
+    ends = [attach(host, yard) for host in lab2.hosts for _ in range(2)]
     no_ping_is_lost([pair for pair in itertools.permutations(ends, 2) if pair[0].host is not pair[1].host], 1)
     no_ping_is_lost([(ends[0], ends[1])])
     for end in ends[::2]:
@@ -53,10 +53,10 @@ def test_endpoints_of_all_hosts_and_the_lans_router_reach_each_other(
 
 
 def test_the_lans_router_is_nobodys_address_and_on_none_of_our_devices(
-    lab3: Lab, yard: str, attach: Attach
+    lab2: Lab, yard: str, attach: Attach
 ) -> None:
-    host = lab3.hosts[0]
-    ns = lab3.container("greedy")
+    host = lab2.hosts[0]
+    ns = lab2.container("greedy")
     told = refused(host, "attach", yard, "--netns", f"/run/netns/{ns}", "--ip", GATEWAY)
     assert "the gateway" in told
     before = {name for name in links(host) if name.startswith(("mo", "mv"))}  # the network `bridge` has one
@@ -66,23 +66,23 @@ def test_the_lans_router_is_nobodys_address_and_on_none_of_our_devices(
 
 
 def test_an_address_that_a_stranger_has_is_refused_with_his_mac_and_never_chosen(
-    lab3: Lab, yard: str, attach: Attach, stranger: str
+    lab2: Lab, yard: str, attach: Attach, stranger: str
 ) -> None:
-    host = lab3.hosts[0]
-    ns = lab3.container("late")
+    host = lab2.hosts[0]
+    ns = lab2.container("late")
     before = links(host)
     told = refused(host, "attach", yard, "--netns", f"/run/netns/{ns}", "--ip", STRANGER)
     assert f"address in use on the LAN of eth0: {STRANGER} by {stranger}" in told
     assert links(host) == before
     assert host.get("endpoints", network=yard) == []
-    ends = [attach(host, yard) for host in lab3.hosts for _ in range(2)]
+    ends = [attach(host, yard) for host in lab2.hosts for _ in range(2)]
     assert STRANGER not in {end.v4 for end in ends}
     own = wires.address(2)
     assert own in refused(host, "attach", yard, "--netns", f"/run/netns/{ns}", "--ip", own), "another host's"
 
 
-def test_detach_deletes_the_device_in_a_container_that_runs_on(lab3: Lab, yard: str, attach: Attach) -> None:
-    host = lab3.hosts[0]
+def test_detach_deletes_the_device_in_a_container_that_runs_on(lab2: Lab, yard: str, attach: Attach) -> None:
+    host = lab2.hosts[0]
     end = attach(host, yard)
     assert "eth0" in wires.ip("-n", end.ns, "link")
     host.wait_in_sync()
@@ -93,9 +93,9 @@ def test_detach_deletes_the_device_in_a_container_that_runs_on(lab3: Lab, yard: 
 
 
 def test_a_restarted_daemon_knows_its_endpoints_in_containers_again(
-    lab3: Lab, yard: str, attach: Attach
+    lab2: Lab, yard: str, attach: Attach
 ) -> None:
-    host = lab3.hosts[1]
+    host = lab2.hosts[1]
     end = attach(host, yard)
     host.kill()
     host.start()
@@ -108,51 +108,17 @@ def test_a_restarted_daemon_knows_its_endpoints_in_containers_again(
     host.wait_in_sync()
 
 
-def test_a_command_on_the_lan_leaves_nothing(lab3: Lab, yard: str) -> None:
-    host = lab3.hosts[2]
+def test_a_command_on_the_lan_leaves_nothing(lab2: Lab, yard: str) -> None:
+    host = lab2.hosts[1]
     done = host.meshctl("run", yard, "--", "ping", "-c", "1", "-W", "1", GATEWAY)
     assert done.returncode == 0, done.stderr
     assert host.get("endpoints", network=yard) == []
 
 
-def test_each_wrong_parent_is_one_clear_line_with_nothing_half_made(
-    lab3: Lab, new_network: NewNetwork, attach: Attach
-) -> None:
-    host = lab3.hosts[0]
-    wires.batch(host.ns, [
-        "link add wbr type bridge", "link add w0 type veth peer name w1", "link set w0 master wbr",
-        "link add w2 type veth peer name w3", "link set w3 up", "link set w2 up",
-    ])  # fmt: skip
-    ns = lab3.container("wrong")
-    lan = ("-d", "macvlan", "--subnet")
-    cases = {
-        ("10.61.0.0/24", "--parent", "nix0"): "does not exist on this host",
-        ("10.63.0.0/24", "--parent", "w0"): "is a port of bridge wbr",
-        ("10.65.0.0/24", "--parent", "eth0"): "is on a different LAN from 10.65.0.0/24: it has 192.0.2.1/24",
-        ("10.66.0.0/24", "--parent", "nix0.10"): "cannot be created: nix0 does not exist on this host",
-    }
-    before = links(host)
-    try:
-        for flags, words in cases.items():
-            host.json("network", "create", "wrong", *lan, *flags)
-            assert words in refused(host, "attach", "wrong", "--netns", f"/run/netns/{ns}")
-            host.json("network", "rm", "wrong")
-        used = new_network(*lan, "10.67.0.0/24", "--parent", "w3")
-        end = attach(host, used)
-        assert "is used in macvlan mode bridge by network" in refused(
-            host, "network", "create", "other", *lan, "10.68.0.0/24", "--parent", "w3", "--mode", "vepa"
-        )
-        host.json("detach", used, "--netns", end.path)
-        assert links(host) == before
-    finally:
-        for device in ("wbr", "w0", "w2"):
-            wires.ip("-n", host.ns, "link", "del", device)
-
-
 @pytest.fixture
-def other_lan(lab3: Lab) -> Iterator[str]:
+def other_lan(lab2: Lab) -> Iterator[str]:
     """Another LAN with the same subnet and router, behind a second card of the first host; the card."""
-    host, ns, card = lab3.hosts[0], lab3.container("otherlan"), "eth1"
+    host, ns, card = lab2.hosts[0], lab2.container("otherlan"), "eth1"
     wires.batch(ns, [
         f"link add eth0 type veth peer name {card} netns {host.ns}",
         f"addr add {GATEWAY}/24 dev eth0",
@@ -164,9 +130,9 @@ def other_lan(lab3: Lab) -> Iterator[str]:
 
 
 def test_two_lans_behind_two_cards_may_have_one_subnet(
-    lab3: Lab, other_lan: str, new_network: NewNetwork, attach: Attach
+    lab2: Lab, other_lan: str, new_network: NewNetwork, attach: Attach
 ) -> None:
-    host = lab3.hosts[0]
+    host = lab2.hosts[0]
     same = ("--subnet", "192.0.2.0/24", "--gateway", GATEWAY, "--ip-range", "192.0.2.64/26")
     names = [new_network("-d", "macvlan", *same, "--parent", card) for card in ("eth0", other_lan)]
     assert "overlaps network" in refused(host, "network", "create", "flat", *same)
@@ -175,7 +141,7 @@ def test_two_lans_behind_two_cards_may_have_one_subnet(
         assert ping(end.ns, GATEWAY).lost == 0
         routers.append(wires.ip("-n", end.ns, "neigh", "show", GATEWAY).split("lladdr ")[1].split()[0])
     assert routers[0] != routers[1]
-    ns = lab3.container("onboth")
+    ns = lab2.container("onboth")
     for ifname, name in (("eth0", names[0]), ("eth1", names[1])):
         host.json("attach", name, "--netns", f"/run/netns/{ns}", "--ifname", ifname)
     for ifname in ("eth0", "eth1"):
@@ -185,10 +151,10 @@ def test_two_lans_behind_two_cards_may_have_one_subnet(
     host.wait_in_sync()
 
 
-def test_what_this_kernel_lacks_is_refused_by_name_or_works(lab3: Lab, new_network: NewNetwork) -> None:
+def test_what_this_kernel_lacks_is_refused_by_name_or_works(lab2: Lab, new_network: NewNetwork) -> None:
     """ip(8) says what the kernel has: a kernel without it gets the feature's name, one with it an endpoint."""
-    host = lab3.hosts[0]
-    ns = lab3.container("features")
+    host = lab2.hosts[0]
+    ns = lab2.container("features")
     before = links(host)
     has = {}
     for kind, more in (("ipvlan", ()), ("vlan", ("id", "7"))):
@@ -212,10 +178,10 @@ def test_what_this_kernel_lacks_is_refused_by_name_or_works(lab3: Lab, new_netwo
 
 
 def test_of_several_networks_the_first_is_the_way_out_and_the_next_takes_over(
-    lab3: Lab, yard: str, new_network: NewNetwork
+    lab2: Lab, yard: str, new_network: NewNetwork
 ) -> None:
-    host = lab3.hosts[0]
-    ns = lab3.container("many")
+    host = lab2.hosts[0]
+    ns = lab2.container("many")
     at = ("--netns", f"/run/netns/{ns}")
     blue, mute = new_network(), new_network("--opt", "default-route=no")
     for network, ifname in ((mute, "eth0"), (blue, "eth1"), (yard, "eth2")):
@@ -233,9 +199,9 @@ def test_of_several_networks_the_first_is_the_way_out_and_the_next_takes_over(
         host.json("detach", network, *at)
 
 
-def test_none_and_host_take_no_endpoint_and_none_can_be_attached_later(lab3: Lab, yard: str) -> None:
-    host = lab3.hosts[0]
-    ns = lab3.container("plain")
+def test_none_and_host_take_no_endpoint_and_none_can_be_attached_later(lab2: Lab, yard: str) -> None:
+    host = lab2.hosts[0]
+    ns = lab2.container("plain")
     told = refused(host, "attach", "host", "--netns", f"/run/netns/{ns}")
     assert "network host is this host's own namespace" in told
     assert "network none is a namespace without any network" in refused(

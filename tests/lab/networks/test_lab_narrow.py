@@ -14,7 +14,7 @@ from tests.lab.labtools import Attached
 from tests.support.lab_engine import Engine
 
 UNDERLAYS = {
-    "a VPN's LAN": (4, 1280),
+    "a VPN's LAN": pytest.param((4, 1280), marks=pytest.mark.long),
     "IPv6 with the least it needs": (6, 1280),
     "a LAN without IPv6": (4, 1000),
 }

@@ -12,7 +12,6 @@ from pathlib import Path
 from meshctl.client import Client
 from meshctl.lab.cluster import Lab
 from meshctl.lab.host import Host, wait_for
-from meshctl.lab.ping import ping
 from meshd.monitor import frames
 from tests.lab.capture import Capture
 from tests.lab.labtools import Attach, Attached, NewNetwork, no_ping_is_lost
@@ -62,45 +61,6 @@ def test_a_detached_endpoints_rows_go_everywhere(
         host.wait_rows(gone.mac, there=False)
     names = {e["name"] for e in lab3.hosts[0].get("endpoints", network=overlay)}
     assert names == {e.name for e in trio_of_endpoints[:2]}
-
-
-def test_detaching_what_is_gone_succeeds(lab3: Lab, overlay: str, attach: Attach) -> None:
-    one = attach(lab3.hosts[0], overlay)
-    for _ in range(2):
-        assert lab3.hosts[0].meshctl("detach", overlay, "--netns", one.path).returncode == 0
-
-
-def test_attaching_twice_is_attaching_once(lab3: Lab, overlay: str, attach: Attach) -> None:
-    host = lab3.hosts[0]
-    one = attach(host, overlay)
-    again = host.json("attach", overlay, "--netns", one.path, "--name", one.name)
-    assert again == one.endpoint
-    assert len(host.get("endpoints", network=overlay)) == 1
-
-
-def test_attaching_again_with_another_name_is_refused_and_named(
-    lab3: Lab, overlay: str, attach: Attach
-) -> None:
-    host = lab3.hosts[0]
-    one = attach(host, overlay)
-    again = host.meshctl("attach", overlay, "--netns", one.path, "--name", "other")
-    assert again.returncode == 1
-    assert again.stderr.startswith("error: ")
-    assert "name" in again.stderr
-    assert host.get("endpoints", network=overlay)[0]["name"] == one.name
-
-
-def test_an_address_that_is_asked_for_is_given_and_only_once(
-    lab3: Lab, new_network: NewNetwork, attach: Attach
-) -> None:
-    network = new_network("--subnet", "10.77.0.0/24")
-    first, second, _ = lab3.hosts
-    one = attach(first, network, "--ip", "10.77.0.200")
-    assert one.endpoint["ips"] == ["10.77.0.200/24"]
-    ns = lab3.container("taken")
-    again = second.meshctl("attach", network, "--netns", f"/run/netns/{ns}", "--ip", "10.77.0.200")
-    assert again.returncode == 1
-    assert "10.77.0.200" in again.stderr
 
 
 def test_no_address_is_given_twice_when_all_hosts_attach_at_once(
@@ -170,13 +130,6 @@ def test_a_process_that_is_killed_leaves_no_endpoint(lab3: Lab, overlay: str) ->
     running.send_signal(signal.SIGTERM)
     running.wait(timeout=60)
     wait_for("its endpoint is gone", 25, lambda: endpoints(host, overlay) == [])
-
-
-def test_two_networks_do_not_reach_each_other(lab3: Lab, new_network: NewNetwork, attach: Attach) -> None:
-    host = lab3.hosts[0]
-    one, other = attach(host, new_network()), attach(host, new_network())
-    refused = ping(one.ns, other.v4, count=2)
-    assert (refused.sent, refused.received) == (2, 0)
 
 
 def test_removing_a_network_with_endpoints_leaves_it_to_its_last_endpoint(

@@ -38,9 +38,9 @@ def ways(host: Host, device: str) -> set[str]:
 
 
 def test_the_host_and_its_own_endpoints_reach_each_other_and_the_lan_goes_on_as_before(
-    lab3: Lab, open_yard: str, attach: Attach
+    lab2: Lab, open_yard: str, attach: Attach
 ) -> None:
-    here, other = lab3.hosts[:2]
+    here, other = lab2.hosts
     pair, far = [attach(here, open_yard) for _ in range(2)], attach(other, open_yard)
     mine, theirs = own(here, open_yard), own(other, open_yard)
     assert mine["name"] == "host1"
@@ -55,7 +55,7 @@ def test_the_host_and_its_own_endpoints_reach_each_other_and_the_lan_goes_on_as_
             assert ping(one.ns, ip).lost == 0, "its host's own address there"
     for ip in addresses.values():
         assert ping(far.ns, ip).lost == 0
-        assert ping(lab3.lan, ip).lost == 0
+        assert ping(lab2.lan, ip).lost == 0
     no_ping_is_lost([(pair[0], far), (far, pair[1]), (pair[0], pair[1])], 1)
     assert ping(here.ns, far.v4).lost == 0
     assert ping(here.ns, GATEWAY).lost == 0
@@ -64,9 +64,9 @@ def test_the_host_and_its_own_endpoints_reach_each_other_and_the_lan_goes_on_as_
 
 
 def test_routes_come_and_go_with_the_endpoints_and_the_device_with_the_last(
-    lab3: Lab, open_yard: str, attach: Attach
+    lab2: Lab, open_yard: str, attach: Attach
 ) -> None:
-    host = lab3.hosts[0]
+    host = lab2.hosts[0]
     before = links(host)
     first, second = attach(host, open_yard), attach(host, open_yard)
     device, mine = shim(host, first), own(host, open_yard)
@@ -93,9 +93,9 @@ def test_routes_come_and_go_with_the_endpoints_and_the_device_with_the_last(
 
 
 def test_where_a_host_cannot_have_a_device_it_is_refused_and_the_limitation_is_told(
-    lab3: Lab, new_network: NewNetwork, attach: Attach
+    lab2: Lab, new_network: NewNetwork, attach: Attach
 ) -> None:
-    host = lab3.hosts[0]
+    host = lab2.hosts[0]
     lan = ("-d", "macvlan", "--subnet", "10.62.0.0/24", "--host-access")
     for mode in ("private", "passthru"):
         told = refused(host, "network", "create", "no", *lan, "--mode", mode)
@@ -113,7 +113,7 @@ def test_where_a_host_cannot_have_a_device_it_is_refused_and_the_limitation_is_t
     )
     assert "cannot reach each other" in done.stderr
     assert "--host-access gives each host its own interface on the network" in done.stderr
-    ns = lab3.container("told")
+    ns = lab2.container("told")
     done = host.meshctl("attach", "plain", "--netns", f"/run/netns/{ns}")
     assert done.returncode == 0
     assert "warning: plain: this host and the endpoint cannot reach each other" in done.stderr

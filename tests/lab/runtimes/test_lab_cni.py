@@ -40,11 +40,11 @@ def container(runtime: Runtime, result: dict[str, Any], ns: str) -> Attached:
 
 
 @pytest.fixture
-def runtime(lab3: Lab, overlay: str) -> Iterator[Runtime]:
+def runtime(lab2: Lab, overlay: str) -> Iterator[Runtime]:
     """A runtime on the first host whose list is one plugin, on a dual-stack overlay."""
-    made = Runtime(lab3.hosts[0], overlay)
+    made = Runtime(lab2.hosts[0], overlay)
     yield made
-    for host in lab3.hosts:
+    for host in lab2.hosts:
         if not host.alive:
             host.start()
     for one, ifname in list(made.cache):
@@ -55,13 +55,13 @@ def runtime(lab3: Lab, overlay: str) -> Iterator[Runtime]:
 
 
 def test_a_container_of_each_version_meets_one_that_was_attached_by_hand(
-    lab3: Lab, runtime: Runtime, attach: Attach
+    lab2: Lab, runtime: Runtime, attach: Attach
 ) -> None:
-    by_hand = attach(lab3.hosts[1], runtime.name)
+    by_hand = attach(lab2.hosts[1], runtime.name)
     made: list[Attached] = []
     for number, version in enumerate(VERSIONS):
         runtime.version = version
-        ns = lab3.container(f"v{number}")
+        ns = lab2.container(f"v{number}")
         name = f"pod-{number}"
         result = runtime.add(f"c{number}", f"/run/netns/{ns}", args=f"IgnoreUnknown=1;K8S_POD_NAME={name}")
         assert result["cniVersion"] == version
@@ -80,8 +80,8 @@ def test_a_container_of_each_version_meets_one_that_was_attached_by_hand(
         wait_for("the interface goes", SETTLE_S, lambda one=one: devices(one.ns) == {"lo"})
 
 
-def test_cni_sock_is_roots_alone(lab3: Lab) -> None:
-    path = lab3.hosts[0].dir / "run" / "cni.sock"
+def test_cni_sock_is_roots_alone(lab2: Lab) -> None:
+    path = lab2.hosts[0].dir / "run" / "cni.sock"
     assert stat.S_IMODE(path.stat().st_mode) == 0o600
     script = f"import socket; socket.socket(socket.AF_UNIX).connect({str(path)!r})"
     done = subprocess.run(
@@ -91,8 +91,8 @@ def test_cni_sock_is_roots_alone(lab3: Lab) -> None:
     assert "PermissionError" in done.stderr
 
 
-def test_two_adds_at_once_for_one_container_make_one_endpoint_that_works(lab3: Lab, runtime: Runtime) -> None:
-    ns = lab3.container("twice")
+def test_two_adds_at_once_for_one_container_make_one_endpoint_that_works(lab2: Lab, runtime: Runtime) -> None:
+    ns = lab2.container("twice")
     path = f"/run/netns/{ns}"
     results = runtime.at_once((runtime.add, "c1", path), (runtime.add, "c1", path))
     assert results[0] == results[1], results
@@ -102,8 +102,8 @@ def test_two_adds_at_once_for_one_container_make_one_endpoint_that_works(lab3: L
     assert ping(ns, gateway).lost == 0
 
 
-def test_many_adds_and_dels_at_once_all_work_and_leave_nothing(lab3: Lab, runtime: Runtime) -> None:
-    spaces = [f"/run/netns/{lab3.container(f'm{number}')}" for number in range(12)]
+def test_many_adds_and_dels_at_once_all_work_and_leave_nothing(lab2: Lab, runtime: Runtime) -> None:
+    spaces = [f"/run/netns/{lab2.container(f'm{number}')}" for number in range(12)]
     results = runtime.at_once(*((runtime.add, f"c{n}", path) for n, path in enumerate(spaces)))
     assert [one for one in results if isinstance(one, CniError)] == []
     given = [one["address"] for result in results for one in result["ips"]]
@@ -113,9 +113,9 @@ def test_many_adds_and_dels_at_once_all_work_and_leave_nothing(lab3: Lab, runtim
 
 
 def test_a_del_and_an_add_for_the_same_interface_follow_each_other_at_once(
-    lab3: Lab, runtime: Runtime
+    lab2: Lab, runtime: Runtime
 ) -> None:
-    path = f"/run/netns/{lab3.container('again')}"
+    path = f"/run/netns/{lab2.container('again')}"
     for _ in range(3):
         runtime.add("c1", path)
         runtime.delete("c1")
@@ -123,10 +123,10 @@ def test_a_del_and_an_add_for_the_same_interface_follow_each_other_at_once(
     runtime.check("c1")
 
 
-def test_a_del_while_the_daemon_is_down_is_done_when_it_is_back(lab3: Lab, runtime: Runtime) -> None:
-    ns = lab3.container("down")
+def test_a_del_while_the_daemon_is_down_is_done_when_it_is_back(lab2: Lab, runtime: Runtime) -> None:
+    ns = lab2.container("down")
     runtime.add("c1", f"/run/netns/{ns}")
-    runtime.add("c2", f"/run/netns/{lab3.container('stays')}")
+    runtime.add("c2", f"/run/netns/{lab2.container('stays')}")
     runtime.host.stop()
     for _ in range(2):
         runtime.delete("c1", CNI_NETNS="")
@@ -141,19 +141,19 @@ def test_a_del_while_the_daemon_is_down_is_done_when_it_is_back(lab3: Lab, runti
     runtime.check("c2")
 
 
-def test_a_media_server_publishes_all_its_ports(lab3: Lab, runtime: Runtime) -> None:
+def test_a_media_server_publishes_all_its_ports(lab2: Lab, runtime: Runtime) -> None:
     runtime.plugins = [{"type": "meshd", "capabilities": {"portMappings": True}}]
     ports = [{"hostPort": port, "containerPort": port, "protocol": "udp"} for port in range(10_000, 26_384)]
-    ns = lab3.container("media")
+    ns = lab2.container("media")
     runtime.add("media", f"/run/netns/{ns}", portMappings=ports)
     (endpoint,) = endpoints(runtime.host, runtime.name)
     assert endpoint["published"] == ["10000-26383:10000-26383/udp"]
 
 
 def test_an_end_that_was_answered_is_kept_by_a_daemon_that_is_killed_at_once(
-    lab3: Lab, runtime: Runtime
+    lab2: Lab, runtime: Runtime
 ) -> None:
-    ns = lab3.container("killed")
+    ns = lab2.container("killed")
     runtime.add("c1", f"/run/netns/{ns}")
     runtime.delete("c1")
     runtime.host.kill()
@@ -166,9 +166,9 @@ def test_an_end_that_was_answered_is_kept_by_a_daemon_that_is_killed_at_once(
 
 
 def test_a_daemon_that_is_killed_leaves_containers_as_they_are_and_knows_them_again(
-    lab3: Lab, runtime: Runtime
+    lab2: Lab, runtime: Runtime
 ) -> None:
-    ns = lab3.container("kept")
+    ns = lab2.container("kept")
     result = runtime.add("c1", f"/run/netns/{ns}")
     runtime.host.kill()
     runtime.host.start()
@@ -177,8 +177,8 @@ def test_a_daemon_that_is_killed_leaves_containers_as_they_are_and_knows_them_ag
     assert ping(ns, result["ips"][0]["gateway"]).lost == 0
 
 
-def test_what_the_kernel_refuses_is_rolled_back_whole(lab3: Lab, runtime: Runtime) -> None:
-    ns = lab3.container("refused")
+def test_what_the_kernel_refuses_is_rolled_back_whole(lab2: Lab, runtime: Runtime) -> None:
+    ns = lab2.container("refused")
     runtime.become = ("setpriv", "--bounding-set=-net_admin", "--inh-caps=-net_admin")
     with pytest.raises(CniError, match=r"eth0 cannot have the address .*: ") as refused:
         runtime.add("c1", f"/run/netns/{ns}")
@@ -188,8 +188,8 @@ def test_what_the_kernel_refuses_is_rolled_back_whole(lab3: Lab, runtime: Runtim
     runtime.host.wait_in_sync()
 
 
-def test_an_interface_that_is_there_is_an_error_and_left_alone(lab3: Lab, runtime: Runtime) -> None:
-    ns = lab3.container("taken")
+def test_an_interface_that_is_there_is_an_error_and_left_alone(lab2: Lab, runtime: Runtime) -> None:
+    ns = lab2.container("taken")
     wires.ip("-n", ns, "link", "add", "eth0", "type", "bridge")
     with pytest.raises(CniError, match="has an interface eth0 already") as refused:
         runtime.add("c1", f"/run/netns/{ns}")
@@ -199,18 +199,18 @@ def test_an_interface_that_is_there_is_an_error_and_left_alone(lab3: Lab, runtim
 
 
 def test_ipv6_is_turned_on_for_the_interface_where_the_runtime_turned_it_off(
-    lab3: Lab, runtime: Runtime
+    lab2: Lab, runtime: Runtime
 ) -> None:
-    ns = lab3.container("no6")
+    ns = lab2.container("no6")
     wires.set_sysctls(ns, {"ipv6/conf/default/disable_ipv6": "1", "ipv6/conf/all/disable_ipv6": "1"})
     result = runtime.add("c1", f"/run/netns/{ns}")
     assert ping(ns, result["ips"][1]["gateway"]).lost == 0
 
 
 def test_a_container_without_network_gets_one_while_it_runs_and_then_a_second(
-    lab3: Lab, runtime: Runtime, new_network: NewNetwork
+    lab2: Lab, runtime: Runtime, new_network: NewNetwork
 ) -> None:
-    ns = lab3.container("none")
+    ns = lab2.container("none")
     with subprocess.Popen(["ip", "netns", "exec", ns, "sleep", "600"]) as process:
         try:
             path = f"/proc/{process.pid}/ns/net"
@@ -244,11 +244,11 @@ def test_a_container_without_network_gets_one_while_it_runs_and_then_a_second(
 
 
 def test_gc_frees_what_the_runtime_has_forgotten_and_nothing_else(
-    lab3: Lab, runtime: Runtime, attach: Attach
+    lab2: Lab, runtime: Runtime, attach: Attach
 ) -> None:
     attach(runtime.host, runtime.name, "--name", "by-hand")
     for number in range(3):
-        runtime.add(f"c{number}", f"/run/netns/{lab3.container(f'gc{number}')}")
+        runtime.add(f"c{number}", f"/run/netns/{lab2.container(f'gc{number}')}")
     runtime.version = "1.1.0"
     runtime.gc(("c1", "eth0"), ("unknown", "eth0"))
     assert {e["runtime_id"] for e in endpoints(runtime.host, runtime.name)} == {"", "c1"}
@@ -256,7 +256,7 @@ def test_gc_frees_what_the_runtime_has_forgotten_and_nothing_else(
     assert len(endpoints(runtime.host, runtime.name)) == 2
 
 
-def test_status_follows_the_daemon(lab3: Lab, runtime: Runtime) -> None:
+def test_status_follows_the_daemon(lab2: Lab, runtime: Runtime) -> None:
     runtime.version = "1.1.0"
     assert runtime.ask("STATUS").returncode == 0
     assert json.loads(runtime.ask("STATUS", network="nowhere").stdout)["code"] == 50
@@ -277,18 +277,18 @@ def test_status_follows_the_daemon(lab3: Lab, runtime: Runtime) -> None:
 
 @pytest.mark.skipif(not (REFERENCE / "bridge").exists(), reason="needs containernetworking-plugins")
 def test_a_port_of_podman_4_answers_when_the_bridge_plugin_takes_the_default_route_afterwards(
-    lab3: Lab, runtime: Runtime
+    lab2: Lab, runtime: Runtime
 ) -> None:
     ipam = {"type": "host-local", "subnet": "10.88.0.0/16", "routes": [{"dst": "0.0.0.0/0"}]}
     podman = Runtime(runtime.host, "podman", [{"type": "bridge", "isGateway": True, "ipam": ipam}])
     runtime.plugins = [{"type": "meshd", "capabilities": {"portMappings": True, "aliases": True}}]
-    ns = lab3.container("beside")
+    ns = lab2.container("beside")
     port = {"hostPort": 8080, "containerPort": 80}
     result = runtime.add("c1", f"/run/netns/{ns}", portMappings=[port], aliases={runtime.name: ["c1"]})
     podman.add("c1", f"/run/netns/{ns}", ifname="eth1")
     try:
         with served(container(runtime, result, ns)):
-            assert asked(lab3.lan, ("tcp", V4, 8080)) == [LAN_V4]
+            assert asked(lab2.lan, ("tcp", V4, 8080)) == [LAN_V4]
     finally:
         podman.delete("c1", "eth1")
         runtime.host.run("ip", "link", "delete", "cni0")
@@ -296,8 +296,8 @@ def test_a_port_of_podman_4_answers_when_the_bridge_plugin_takes_the_default_rou
 
 # --- chains -----------------------------------------------------------------------------------------------------
 @pytest.mark.skipif(not (REFERENCE / "portmap").exists(), reason="needs containernetworking-plugins")
-def test_the_reference_plugins_work_behind_ours(lab3: Lab, new_network: NewNetwork) -> None:
-    runtime = Runtime(lab3.hosts[0], new_network())
+def test_the_reference_plugins_work_behind_ours(lab2: Lab, new_network: NewNetwork) -> None:
+    runtime = Runtime(lab2.hosts[0], new_network())
     runtime.plugins = [
         {"type": "meshd"},
         {"type": "tuning", "sysctl": {"net.core.somaxconn": "500"}},
@@ -305,7 +305,7 @@ def test_the_reference_plugins_work_behind_ours(lab3: Lab, new_network: NewNetwo
         {"type": "firewall", "backend": "iptables"},
         {"type": "portmap", "capabilities": {"portMappings": True}, "snat": True},
     ]
-    ns = lab3.container("chain")
+    ns = lab2.container("chain")
     result = runtime.add(
         "c1", f"/run/netns/{ns}",
         portMappings=[{"hostPort": 8080, "containerPort": 80, "protocol": "tcp"}],
@@ -327,17 +327,17 @@ def test_the_reference_plugins_work_behind_ours(lab3: Lab, new_network: NewNetwo
     )
     assert somaxconn.stdout.strip() == "500"
     with served(web):
-        assert asked(lab3.lan, ("tcp", V4, 8080)) == [LAN_V4]
+        assert asked(lab2.lan, ("tcp", V4, 8080)) == [LAN_V4]
     runtime.delete("c1")
     runtime.delete("c1")
     assert "8080" not in runtime.host.run("iptables-save").stdout
 
 
-def test_ours_publishes_and_limits_itself_and_passes_on_what_came_before(lab3: Lab, runtime: Runtime) -> None:
+def test_ours_publishes_and_limits_itself_and_passes_on_what_came_before(lab2: Lab, runtime: Runtime) -> None:
     runtime.plugins = [
         {"type": "meshd", "capabilities": {"portMappings": True, "bandwidth": True, "dns": True}}
     ]
-    ns = lab3.container("own")
+    ns = lab2.container("own")
     result = runtime.add(
         "c1", f"/run/netns/{ns}",
         portMappings=[{"HostPort": 8081, "ContainerPort": 80, "Protocol": "tcp", "HostIP": ""}],
@@ -354,7 +354,7 @@ def test_ours_publishes_and_limits_itself_and_passes_on_what_came_before(lab3: L
     )
     assert "rate 400Mbit" in inside.stdout
     with served(web):
-        assert asked(lab3.lan, ("tcp", V4, 8081)) == [LAN_V4]
+        assert asked(lab2.lan, ("tcp", V4, 8081)) == [LAN_V4]
         assert asked(runtime.host.ns, ("tcp", "127.0.0.1", 8081))[0] not in (
             "TimeoutError",
             "ConnectionRefusedError",
@@ -362,17 +362,17 @@ def test_ours_publishes_and_limits_itself_and_passes_on_what_came_before(lab3: L
     with pytest.raises(CniError, match="8081/tcp of this host is already used by endpoint") as refused:
         runtime.add(
             "c2",
-            f"/run/netns/{lab3.container('own2')}",
+            f"/run/netns/{lab2.container('own2')}",
             portMappings=[{"hostPort": 8081, "containerPort": 80}],
         )
     assert refused.value.code == 101
 
 
 @pytest.mark.skipif(not (REFERENCE / "ptp").exists(), reason="needs containernetworking-plugins")
-def test_ours_works_behind_others(lab3: Lab, runtime: Runtime, tmp_path: Path) -> None:
+def test_ours_works_behind_others(lab2: Lab, runtime: Runtime, tmp_path: Path) -> None:
     ipam = {"type": "host-local", "dataDir": str(tmp_path), "subnet": "172.30.9.0/24"}
     before = Runtime(runtime.host, "ptp", [{"type": "ptp", "ipam": ipam}])
-    ns = lab3.container("behind")
+    ns = lab2.container("behind")
     first = before.add("c1", f"/run/netns/{ns}", ifname="p0")
     try:
         done = runtime.run(

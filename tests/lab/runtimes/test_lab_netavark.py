@@ -53,15 +53,15 @@ def container(name: str, of: dict[str, Any], **options: Any) -> dict[str, Any]:
     }  # fmt: skip
 
 
-def test_containers_of_two_hosts_meet_on_a_network_that_podman_made(lab3: Lab, plugin: Plugin) -> None:
-    one, two = lab3.hosts[:2]
+def test_containers_of_two_hosts_meet_on_a_network_that_podman_made(lab2: Lab, plugin: Plugin) -> None:
+    one, two = lab2.hosts
     code, made = plugin(one, "create", **network("pods", ipv6_enabled=True))
     assert (code, made["name"], made["id"], made["driver"]) == (0, "pods", NETWORK_ID, "meshd")
     two.wait_network("pods")
     code, joined = plugin(two, "create", **network("mine", options={"network": "pods"}))
     assert (code, joined["options"]) == (0, {"network": "pods"})
 
-    spaces = [lab3.container(name) for name in ("na-one", "na-two")]
+    spaces = [lab2.container(name) for name in ("na-one", "na-two")]
     requests = [
         container("web", made, port_mappings=[{"container_port": 80, "host_ip": "", "host_port": 8080, "protocol": "tcp,udp", "range": 2}]),
         container("db", joined, static_mac="02:11:22:33:44:55"),
@@ -100,9 +100,9 @@ def way_out(ns: str, destination: str = LAN_V4) -> dict[str, Any]:
 
 @pytest.mark.parametrize("order", [(0, 1), (1, 0)])
 def test_routes_and_ports_do_not_depend_on_the_order_of_two_networks(
-    lab3: Lab, plugin: Plugin, new_network: NewNetwork, order: tuple[int, int]
+    lab2: Lab, plugin: Plugin, new_network: NewNetwork, order: tuple[int, int]
 ) -> None:
-    host, ns = lab3.hosts[0], lab3.container(f"order{order[0]}")
+    host, ns = lab2.hosts[0], lab2.container(f"order{order[0]}")
     both = [
         container("web", network(new_network("--ipv6")), interface_name=f"eth{number}", port_mappings=PORT)
         for number in range(2)
@@ -111,10 +111,10 @@ def test_routes_and_ports_do_not_depend_on_the_order_of_two_networks(
         assert plugin(host, "setup", f"/run/netns/{ns}", **both[number])[0] == 0
     assert [way_out(ns, address)["dev"] for address in (LAN_V4, LAN_V6)] == ["eth0", "eth0"]
     assert [each["ifname"] for each in host.get("endpoints") if each["published"]] == ["eth0"]
-    assert port_answers(lab3, ns)
+    assert port_answers(lab2, ns)
     plugin(host, "teardown", f"/run/netns/{ns}", **both[0])
     wait_for("eth1 to take over", SETTLE_S, lambda: way_out(ns)["dev"] == "eth1")
-    assert port_answers(lab3, ns)
+    assert port_answers(lab2, ns)
     plugin(host, "teardown", f"/run/netns/{ns}", **both[1])
 
 
@@ -128,9 +128,9 @@ PODMAN_RULES = """table inet podman {
 
 @pytest.mark.parametrize(("ours", "podmans"), [("eth0", "eth1"), ("eth1", "eth0")])
 def test_a_port_answers_when_podmans_own_bridge_is_set_up_afterwards(
-    lab3: Lab, plugin: Plugin, new_network: NewNetwork, ours: str, podmans: str
+    lab2: Lab, plugin: Plugin, new_network: NewNetwork, ours: str, podmans: str
 ) -> None:
-    host, ns = lab3.hosts[0], lab3.container(f"beside-{ours}")
+    host, ns = lab2.hosts[0], lab2.container(f"beside-{ours}")
     route = {"destination": "10.9.0.0/16", "gateway": "10.68.0.9"}
     blue = network(new_network("--subnet", "10.68.0.0/24", "--ipv6"), routes=[route])
     request = container("web", blue, interface_name=ours, port_mappings=PORT)
@@ -144,15 +144,15 @@ def test_a_port_answers_when_podmans_own_bridge_is_set_up_afterwards(
         host.run("nft", PODMAN_RULES).check_returncode()
         assert way_out(ns)["dev"] == "eth0"
         assert way_out(ns, "10.9.0.1")["gateway"] == route["gateway"]
-        assert port_answers(lab3, ns)
+        assert port_answers(lab2, ns)
     finally:
         host.run("nft", "delete table inet podman")
         host.run("ip", "link", "delete", "podman0")
         plugin(host, "teardown", f"/run/netns/{ns}", **request)
 
 
-def test_what_cannot_be_done_is_said_as_netavark_reads_it(lab3: Lab, plugin: Plugin) -> None:
-    host = lab3.hosts[0]
+def test_what_cannot_be_done_is_said_as_netavark_reads_it(lab2: Lab, plugin: Plugin) -> None:
+    host = lab2.hosts[0]
     assert plugin(host, "info")[1]["api_version"] == "1.0.0"
     subnet = {"subnet": "10.77.0.0/24", "gateway": "10.77.0.1"}
     assert plugin(host, "create", **network("taken", subnets=[subnet]))[0] == 0
