@@ -12,7 +12,7 @@ are hundreds of thousands of them, and tracking them would stall the event loop 
 import enum
 import functools
 import ipaddress
-from collections.abc import Callable, MutableSequence, Sequence
+from collections.abc import Callable, Sequence
 from typing import Annotated, Any, NamedTuple, Protocol, TypeVar
 
 import msgspec
@@ -34,6 +34,10 @@ Name = Annotated[str, msgspec.Meta(min_length=1, max_length=63)]
 Short = Annotated[str, msgspec.Meta(max_length=255)]
 U64 = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]  # msgspec checks bounds as signed 64 bit
 U32 = Annotated[int, msgspec.Meta(ge=0, le=2**32 - 1)]
+U16 = Annotated[int, msgspec.Meta(ge=0, le=65535)]
+Mac = Annotated[bytes, msgspec.Meta(min_length=6, max_length=6)]
+IfName = Annotated[str, msgspec.Meta(min_length=1, max_length=15)]
+Signature = Annotated[bytes, msgspec.Meta(max_length=64)]
 PublicKey = Annotated[bytes, msgspec.Meta(max_length=32)]
 Proof = Annotated[bytes, msgspec.Meta(max_length=128)]  # a record's signer and signature (wire/proofs.py)
 
@@ -43,27 +47,15 @@ class Rng(Protocol):
 
     def random(self) -> float:
         """Return a float in [0, 1)."""
-        ...
 
     def randrange(self, start: int, stop: int | None = None, /) -> int:
         """Return an int in [start, stop)."""
-        ...
-
-    def randbytes(self, n: int, /) -> bytes:
-        """Return n bytes."""
-        ...
 
     def choice(self, seq: Sequence[T], /) -> T:
         """Return one element."""
-        ...
 
     def sample(self, population: Sequence[T], k: int) -> list[T]:
         """Return k distinct elements."""
-        ...
-
-    def shuffle(self, x: MutableSequence[T], /) -> None:
-        """Shuffle in place."""
-        ...
 
 
 # Size of the caches for packing and unpacking host addresses, which happens for every datagram and in every
@@ -193,7 +185,7 @@ class MemberFacts(Extensible, frozen=True, array_like=True, gc=False):
     software: Short = ""
     # The host's public key, with which peers encrypt new ring keys for it (node/ringkeys.py). Older versions
     # send b"".
-    key: Annotated[bytes, msgspec.Meta(max_length=32)] = b""
+    key: PublicKey = b""
     # The public key that verifies the host's signatures on records. Older versions send b"".
     signer: PublicKey = b""
     # The optional features that this run's version supports (state/capabilities.py).
@@ -211,7 +203,7 @@ class HostFacts(Extensible, frozen=True, array_like=True, gc=False):
     vtep: PackedIp  # source address of its VXLAN traffic
     vxlan_port: Port
     # The MTU, in bytes, of the interface that has the VTEP address.
-    underlay_mtu: Annotated[int, msgspec.Meta(ge=0, le=65535)]
+    underlay_mtu: U16
     # ENDPOINT records from this host with a sequence number at or below the floor are void (state/store.py).
     floor: U64 = 0
     # Prefixes that the host already routes. Subnets taken from a pool avoid them.
@@ -221,10 +213,10 @@ class HostFacts(Extensible, frozen=True, array_like=True, gc=False):
     # The MAC of the host's interface or of the NIC beneath it, or b"". It identifies a reinstalled machine.
     hardware: Annotated[bytes, msgspec.Meta(max_length=32)] = b""
     # The operator's public key. The host accepts expulsions signed with it.
-    operator: Annotated[bytes, msgspec.Meta(max_length=32)] = b""
+    operator: PublicKey = b""
     # The host's public WireGuard key, and the UDP port at which other hosts reach its tunnel.
-    tunnel: Annotated[bytes, msgspec.Meta(max_length=32)] = b""
-    tunnel_port: Annotated[int, msgspec.Meta(ge=0, le=65535)] = 0
+    tunnel: PublicKey = b""
+    tunnel_port: U16 = 0
     # Earlier operator keys. The host still accepts expulsions that were signed with them.
     former_operators: Annotated[tuple[PublicKey, ...], msgspec.Meta(max_length=16)] = ()
 
@@ -247,7 +239,7 @@ class Network(Extensible, frozen=True, array_like=True):
     # The subnets that the network was created with. Subnets added later are recorded in ``Grant.opens``.
     subnets: Annotated[tuple[Subnet, ...], msgspec.Meta(max_length=16)]
     vni: U32 = 0  # 0 for networks without VXLAN
-    mtu: Annotated[int, msgspec.Meta(ge=0, le=65535)] = 0  # of the containers' interfaces, in bytes
+    mtu: U16 = 0  # of the containers' interfaces, in bytes
     internal: bool = False
     creator: Annotated[bytes, msgspec.Meta(max_length=16)] = b""
     created_ms: U64 = 0
@@ -273,8 +265,8 @@ class Endpoint(Extensible, frozen=True, array_like=True, gc=False):
     index: U64  # its allocation in the network's index space
     # Derived from ``index``; IPv4 before IPv6.
     ips: Annotated[tuple[PackedIp, ...], msgspec.Meta(max_length=8)]
-    mac: Annotated[bytes, msgspec.Meta(min_length=6, max_length=6)]
-    ifname: Annotated[str, msgspec.Meta(min_length=1, max_length=15)]
+    mac: Mac
+    ifname: IfName
     aliases: Annotated[tuple[Name, ...], msgspec.Meta(max_length=64)] = ()
     published: Annotated[tuple[Short, ...], msgspec.Meta(max_length=1024)] = ()
     created_ms: U64 = 0
@@ -348,7 +340,7 @@ class Forgotten(Extensible, frozen=True, array_like=True, gc=False):
     # Only for an expulsion: the number of expulsions including this one, and the operator's signature
     # (wire/hostkeys.py).
     number: U64 = 0
-    signature: Annotated[bytes, msgspec.Meta(max_length=64)] = b""
+    signature: Signature = b""
     roll: Annotated[bytes, msgspec.Meta(max_length=16)] = b""  # id of the expulsion's roll, if it has one
     proof: Proof = b""
 
@@ -361,7 +353,7 @@ class Roll(Extensible, frozen=True, array_like=True, gc=False):
     after: bytes  # ids of the rolls that this one replaces, concatenated
     hosts: bytes  # for each host: its id, and hashes of its host key and signing key
     records: bytes  # hashes of the records that stay although none of these hosts signed them
-    signature: Annotated[bytes, msgspec.Meta(max_length=64)] = b""
+    signature: Signature = b""
 
 
 class Admission(Extensible, frozen=True, array_like=True, gc=False):
@@ -378,7 +370,7 @@ class Admission(Extensible, frozen=True, array_like=True, gc=False):
 class RingKeyFacts(Extensible, frozen=True, array_like=True, gc=False):
     """Identifies the cluster's current ring key. Hosts request the key itself from each other."""
 
-    key_id: Annotated[int, msgspec.Meta(ge=0, le=65535)]
+    key_id: U16
     check: Annotated[bytes, msgspec.Meta(max_length=16)]  # hash of the key
     # Hash of the expelled hosts that the key's creator knew of. If more hosts turn out to be expelled, the
     # key must be replaced.
@@ -386,7 +378,7 @@ class RingKeyFacts(Extensible, frozen=True, array_like=True, gc=False):
     # The most recently expelled host, and the operator's signature of that expulsion. They prove the number
     # of expulsions in this record's version, so that it cannot be forged.
     expelled: Annotated[bytes, msgspec.Meta(max_length=16)] = b""
-    signature: Annotated[bytes, msgspec.Meta(max_length=64)] = b""
+    signature: Signature = b""
     # Hash of the rolls that the key's creator knew of. Versions without rolls write b"".
     rolls: Annotated[bytes, msgspec.Meta(max_length=16)] = b""
     proof: Proof = b""
@@ -454,10 +446,10 @@ class Attachment(Extensible, frozen=True, array_like=True, gc=False):
     netns_cookie: U64
     # The caller's name for the namespace. For Docker, it has the prefix "docker:".
     netns_path: Annotated[str, msgspec.Meta(max_length=4096)]
-    ifname: Annotated[str, msgspec.Meta(min_length=1, max_length=15)]
+    ifname: IfName
     # ``host_if`` stays in the host's namespace, and the caller moves ``peer_if``.
-    host_if: Annotated[str, msgspec.Meta(min_length=1, max_length=15)]
-    peer_if: Annotated[str, msgspec.Meta(min_length=1, max_length=15)]
+    host_if: IfName
+    peer_if: IfName
     # The runtime's key: "cni/NETWORK/CONTAINER/IFNAME", "docker/NETWORK/ENDPOINT" with Docker's ids, or ""
     # for meshctl.
     owner: Annotated[str, msgspec.Meta(max_length=4096)] = ""
@@ -473,8 +465,8 @@ class Attachment(Extensible, frozen=True, array_like=True, gc=False):
 class BridgePort(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A NIC that is a port of a LAN bridge."""
 
-    name: Annotated[str, msgspec.Meta(min_length=1, max_length=15)]
-    mac: Annotated[bytes, msgspec.Meta(min_length=6, max_length=6)]
+    name: IfName
+    mac: Mac
     # The boot id, and the NIC's and the bridge's ifindex, for which the saved configurations below are valid.
     boot_id: Short
     index: U32
@@ -493,9 +485,9 @@ class BridgePort(msgspec.Struct, frozen=True, array_like=True, gc=False):
 class Bridge(Extensible, frozen=True, array_like=True, gc=False):
     """An operator's bridge that puts containers and VMs directly on the LAN. Never leaves this host."""
 
-    name: Annotated[str, msgspec.Meta(min_length=1, max_length=15)]
+    name: IfName
     # The current MAC: the first port's, or the bridge's own.
-    mac: Annotated[bytes, msgspec.Meta(min_length=6, max_length=6)]
+    mac: Mac
     created_ms: U64 = 0
     ports: Annotated[tuple[BridgePort, ...], msgspec.Meta(max_length=64)] = ()
 
@@ -506,7 +498,7 @@ class Invitation(Extensible, frozen=True, array_like=True, gc=False):
     Its key can only be used to request the ring key.
     """
 
-    key_id: Annotated[int, msgspec.Meta(ge=0, le=65535)]
+    key_id: U16
     secret: Annotated[bytes, msgspec.Meta(min_length=32, max_length=32)]
     once: bool = False  # admits only one host
     expires_ms: U64 = 0  # unix milliseconds; 0 for no expiry
@@ -532,8 +524,7 @@ class Unchecked(Extensible, frozen=True, array_like=True, gc=False):
 
 
 class Takeover(Extensible, frozen=True, array_like=True, gc=False):
-    """Marks a grant by which this host took over a block of the ``forgotten`` host. Never leaves this
-    host."""
+    """Marks a grant by which this host took over a ``forgotten`` host's block. Never leaves this host."""
 
     forgotten: Id16
 

@@ -112,13 +112,9 @@ class Directory:
         if self._zone is None:
             cluster = self._cluster
             failed = {member.id for member in cluster.members.values() if member.state == State.FAILED}
+            static = cluster.part(StaticNames)
             self._zone = Zone(
-                self._names,
-                cluster.endpoints,
-                cluster.networks,
-                cluster.part(StaticNames),
-                failed,
-                self._services,
+                self._names, cluster.endpoints, cluster.networks, static, failed, self._services
             )
         return self._zone
 
@@ -138,9 +134,8 @@ class Directory:
         ids = [other for id_ in ids for other in cluster.attachments.beside(cluster.attachments[id_])]
         endpoints = [cluster.endpoints[id_] for id_ in ids if id_ in cluster.endpoints]
         # A source that matches no endpoint is a virtual IP or a container that is not indexed yet.
-        found = {each.network for each in endpoints} or {
-            n for n in local if contains(cluster.networks[n], ip)
-        }
+        found = {each.network for each in endpoints}
+        found = found or {id_ for id_ in local if contains(cluster.networks[id_], ip)}
         networks = tuple(sorted(found & cluster.networks.keys()))
         if not networks:
             return None

@@ -151,9 +151,8 @@ class Relay:
             return
         if not query.sockets:
             told = query.flow is not None and send_unreachable(query.flow)
-            self._finish(
-                query, b"" if told else query.failure or message.error(query.packet, message.SERVFAIL)
-            )
+            reply = b"" if told else query.failure or message.error(query.packet, message.SERVFAIL)
+            self._finish(query, reply)
 
     def _receive(self, sock: _socket.socket, query: _Query) -> bool:
         """Handle one reply or error. Return whether the socket may have more."""

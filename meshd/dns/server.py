@@ -82,9 +82,8 @@ class Resolver:
         """Serve until cancelled, on the sockets that systemd has ``passed``, or else on new ones."""
         self.waits = bool(passed)
         with contextlib.ExitStack() as stack:
-            sockets = [stack.enter_context(sock) for sock in passed]
             try:
-                sockets += () if passed else map(stack.enter_context, _listen())
+                sockets = [stack.enter_context(sock) for sock in passed or _listen()]
             except OSError as error:
                 self._alarm(f"port {NAME_PORT} cannot be used: {error.strerror}")
                 return

@@ -36,9 +36,8 @@ class TcpServer:
         """Serve one listening socket until cancelled, then close it."""
         _limit_buffers(listener)
         listener.listen(socket.SOMAXCONN)
-        await trio.serve_listeners(
-            self._serve, [trio.SocketListener(trio.socket.from_stdlib_socket(listener))]
-        )
+        sock = trio.socket.from_stdlib_socket(listener)
+        await trio.serve_listeners(self._serve, [trio.SocketListener(sock)])
 
     def _evict(self, scope: trio.CancelScope) -> None:
         self._refused["connections"] += 1

@@ -47,15 +47,12 @@ class ServiceNames(Protocol):
 
     def addresses(self, network: NetworkId, name: str) -> Sequence[bytes]:
         """Return a service's own addresses, or nothing if the network has no such service."""
-        ...
 
     def backend_addresses(self, network: NetworkId, name: str) -> Sequence[bytes]:
         """Return the addresses of the backends that get an existing service's new connections."""
-        ...
 
     def name_at(self, network: NetworkId, ip: bytes) -> str:
         """Return the name of the service with this address, or ""."""
-        ...
 
 
 @dataclass
@@ -78,7 +75,8 @@ class Zone:
             # A resolver's search list may have appended the domain a second time.
             short = name[: -len(_SUFFIX)].removesuffix(_SUFFIX)
             code = NOERROR if self._exists(short, client) else NXDOMAIN
-            return _answer(code, self._addresses(short, kind, client) or [], _APEX)
+            records = self._addresses(short, kind, client) if kind in _ADDRESS_BYTES else None
+            return _answer(code, records or [], _APEX)
         if kind == message.PTR and (pointers := self._pointers(name, client)) is not None:
             return _answer(NOERROR if pointers else NXDOMAIN, pointers)
         if kind in _ADDRESS_BYTES:
@@ -96,12 +94,8 @@ class Zone:
 
     def _addresses(self, name: str, kind: int, client: Client) -> list[bytes] | None:
         """Return the address records of a short name, or None if it has no address of either family."""
-        if kind not in _ADDRESS_BYTES:
-            return None
         ips = self._cluster_addresses(name, client)
-        if ips is None:
-            ips = self.records.get(name) or None
-        if ips is None:
+        if ips is None and not (ips := self.records.get(name)):
             return None
         return [message.pack_record(kind, TTL_S, ip) for ip in ips if len(ip) == _ADDRESS_BYTES[kind]]
 

@@ -108,7 +108,8 @@ class Authority:
         elif isinstance(body, Roll):
             self.rolls[item.id] = body
         elif isinstance(body, Admission) and self._heads and self._admits(item):
-            self._admit(item.id, body)
+            self._admitted[item.id] = Keys(body.key, body.signer)
+            self._signers.add(body.signer)
 
     def review(self) -> None:
         """Recompute the members from all rolls and admissions. Call after a roll was noted."""
@@ -165,10 +166,6 @@ class Authority:
     def _admits(self, admission: Item) -> bool:
         author = proofs.author(admission)
         return author is not None and author.stamp == self.stamp and self._counts(author.signer)
-
-    def _admit(self, host: HostId, admission: Admission) -> None:
-        self._admitted[host] = Keys(admission.key, admission.signer)
-        self._signers.add(admission.signer)
 
     # --- records --------------------------------------------------------------------------------------------
     def sign(self, item: Item) -> Item:

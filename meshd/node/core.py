@@ -11,6 +11,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import lru_cache
 
+from meshd import messages as msg
 from meshd.alarms import AlarmKind
 from meshd.config import (
     DATAGRAM_MAX_BYTES,
@@ -20,30 +21,6 @@ from meshd.config import (
     MTU_MIN_V6,
     SYNC_TIMEOUT_S,
     TAG_BYTES,
-)
-from meshd.messages import (
-    Ack,
-    Announce,
-    Buckets,
-    Done,
-    IndirectAck,
-    Message,
-    MtuAck,
-    MtuProbe,
-    Nack,
-    News,
-    Ping,
-    PingReq,
-    Query,
-    Reply,
-    Restarting,
-    Stamp,
-    Stamps,
-    StreamPing,
-    StreamPong,
-    Suspect,
-    SyncOpen,
-    Want,
 )
 from meshd.model import (
     FIRST_LOCAL_KIND,
@@ -87,13 +64,13 @@ from meshd.node.outbox import Outbox
 from meshd.node.pathmtu import Path, PathMtu
 from meshd.node.ringkeys import FOUNDING, RingKeys
 from meshd.node.survey import Survey
-from meshd.node.sync import SyncSession
+from meshd.node.sync import SyncSession, wants
 from meshd.node.warden import Warden
 from meshd.spread import repair
 from meshd.spread.rings import Rings
 from meshd.state.store import Store
 from meshd.swim.core import Swim
-from meshd.swim.events import DigestSeen, MemberDegraded, StreamProbe
+from meshd.swim.events import DigestSeen, MemberDegraded, StreamProbe, SwimEvent
 from meshd.swim.members import Member, State, obeyed
 from meshd.swim.outbox import drain
 from meshd.wire.codec import decode_messages, encode_item, encode_message, encode_probe, is_probe, join
@@ -125,12 +102,11 @@ FETCH_AGAIN_S = 3.0  # an announced record that has not arrived is requested aga
 FETCHES_REMEMBERED = 1024  # how many fetches are remembered; forgetting one only repeats the request
 # Limit on concurrent outgoing syncs. After a partition, a host would otherwise sync with all peers at once.
 SYNCS_AT_ONCE = 8
-IP_UDP_BYTES_V4 = 28  # size of the IP and UDP headers
-IP_UDP_BYTES_V6 = 48
+IP_UDP_BYTES = {4: 28, 16: 48}  # size of the IP and UDP headers, by the size of an address
 
 _GONE = ("failed", "left")
-_SWIM_MESSAGES = (Ping, Ack, PingReq, Nack, IndirectAck, Suspect, Restarting)
-_ANSWERS = (Ack, Nack, IndirectAck, MtuAck)
+_SWIM_MESSAGES = (msg.Ping, msg.Ack, msg.PingReq, msg.Nack, msg.IndirectAck, msg.Suspect, msg.Restarting)
+_ANSWERS = (msg.Ack, msg.Nack, msg.IndirectAck, msg.MtuAck)
 # Size of the cache of decoded messages. It pays off because all neighbours send an update as the same bytes.
 DATAGRAMS_REMEMBERED = 64
 
@@ -174,7 +150,8 @@ class Node:
         self._fresh: dict[Key, tuple[Item, set[HostId]]] = {}
         self._decoded = lru_cache(DATAGRAMS_REMEMBERED)(decode_messages)
         self._path_mtu = PathMtu(rng, self._floor)
-        self._heard_from: dict[HostId, Address] = {}
+        self.heard_from: dict[HostId, Address] = {}
+        """The source address of each host's last datagram."""
         self.seen_at: dict[HostId, bytes] = {}
         """This host's packed address as each peer last saw it in a stream probe."""
         self._started = now
@@ -195,7 +172,7 @@ class Node:
         """The peers that have answered only by stream since any peer last answered a datagram."""
         self.swim = Swim(
             me, facts, incarnation=incarnation, rng=rng, now=now, wall_offset_s=wall_offset_s,
-            digest=self._digest,
+            digest=lambda: store.digest,
         )  # fmt: skip
         known = self._known_incarnation
         self.sealer = Sealer(me, facts.session, keyring, entropy, lambda: self.swim.incarnation, known)
@@ -246,6 +223,11 @@ class Node:
             opened = self.sealer.open(datagram, source, now)
             if not isinstance(opened, Who):
                 self._check_sender(opened, int.from_bytes(datagram[2:4], "big"), now)
+            if isinstance(opened, Data):
+                self.heard_from[opened.host] = source
+                messages = self._decoded(opened.plaintext)
+                if len(datagram) > DATAGRAM_MAX_BYTES and not is_probe(messages):
+                    raise WireError("long")
         except WireError as error:
             self.counters[f"refused {error.reason}"] += 1
             if error.reason == "unknown-key":
@@ -254,23 +236,13 @@ class Node:
                 self._datagrams.append((error.answer, source))
             return
         match opened:
-            case Greeting():
-                if opened.host != self.me:
-                    self._datagrams.append((opened.reply, source))
+            case Greeting() if opened.host != self.me:
+                self._send(opened.reply, source)
             case Greeted():
                 self._greeted(opened, source, now)
             case Who():
                 self.greetings.greet(source, now)
             case Data():
-                self._heard_from[opened.host] = source
-                try:
-                    messages = self._decoded(opened.plaintext)
-                except WireError as error:
-                    self.counters[f"refused {error.reason}"] += 1
-                    return
-                if len(datagram) > DATAGRAM_MAX_BYTES and not is_probe(messages):
-                    self.counters["refused long"] += 1
-                    return
                 self.swim.heard(opened.host, now)
                 self.heard_at = now
                 for message in messages:
@@ -295,10 +267,9 @@ class Node:
             self._take(self.authority.sign(item), None, now)
         self._settle(now)
 
-    def send(self, to: HostId, *messages: Message, now: float) -> None:
+    def send(self, to: HostId, *messages: msg.Message, now: float) -> None:
         """Send messages to one host in this order, together in one datagram where they fit."""
-        for message in messages:
-            self._outbox.urgent(to, encode_message(message))
+        self._urgent(to, messages)
         self._settle(now)
 
     def underlay(self, mtu: int, now: float) -> None:
@@ -334,8 +305,7 @@ class Node:
         if is_ip(seen):
             self.seen_at[peer] = seen
         self.swim.stream_pong(peer, nonce, now)
-        if (address := self.address_of(peer)) is not None:
-            self._want_sync(peer, address, now)
+        self._sync_with(peer, now)
         self._settle(now)
 
     def move(self, address: Address, now: float) -> None:
@@ -402,11 +372,7 @@ class Node:
         self._syncing.pop(peer, None)
         self.survey.sync_ended(peer, ok, now)
         if ok:
-            self.freshness.compared(peer, now)
-            self._joined = True
-            self._differing = 0
-            self._equal.add(peer)
-            self.agreed_at = now
+            self._agreed(peer, now)
         elif self.store.digests.count <= DATAGRAM_BUCKETS:
             self._repair_by_datagram(peer)  # TCP may be blocked where UDP is not
         self._settle(now)
@@ -416,8 +382,8 @@ class Node:
 
         Emits the alarm ``rolled-back`` now, and ``relearnt`` at the end.
         """
-        self._relearning, self._in_sync, self._started = True, False, now
-        self._equal.clear()
+        self._relearning = True
+        self.set_in_sync(False, now)
         self._events.append(ROLLED_BACK(why))
 
     # --- outputs --------------------------------------------------------------------------------------------
@@ -450,12 +416,7 @@ class Node:
     def address_of(self, host: HostId) -> Address | None:
         """Return a host's address from its member record, or else the source of its last datagram."""
         member = self.swim.members.get(host)
-        return member.address if member is not None else self._heard_from.get(host)
-
-    @property
-    def heard_from(self) -> Mapping[HostId, Address]:
-        """The source address of each host's last datagram."""
-        return self._heard_from
+        return member.address if member is not None else self.heard_from.get(host)
 
     def others(self) -> list[Member]:
         """Return the other hosts, running or not, that have not left and were not forgotten or expelled."""
@@ -504,7 +465,7 @@ class Node:
         self.greetings.answered(source)
         if greeted.host == self.me:
             return
-        self._heard_from[greeted.host] = source
+        self.heard_from[greeted.host] = source
         if self.swim.incarnation < greeted.my_incarnation_there <= INCARNATION_MAX:
             self.swim.raise_incarnation(greeted.my_incarnation_there, now)
         member = self.swim.members.get(greeted.host)
@@ -581,7 +542,7 @@ class Node:
     def send_at_once(self, host: HostId, item: Item, now: float) -> None:
         """Send one record to a host immediately, before its session is dropped, if it has one."""
         if self.sealer.session_of(host) is not None:
-            self._seal(host, join([encode_message(News((item,)))]), now)
+            self._seal(host, join([encode_message(msg.News((item,)))]), now)
 
     def set_in_sync(self, in_sync: bool, now: float) -> None:
         """Make ``in_sync`` true, or false until this host has compared with its peers again."""
@@ -599,52 +560,47 @@ class Node:
         """Estimate the wall clock, in unix milliseconds."""
         return int(1000 * (now + self._wall_offset_s))
 
-    def _digest(self) -> bytes:
-        return self.store.digest
-
     def _known_incarnation(self, host: HostId) -> int:
         member = self.swim.members.get(host)
         return member.incarnation if member is not None else 0
 
     # --- messages -------------------------------------------------------------------------------------------
-    def _dispatch(self, sender: HostId, message: Message, now: float) -> None:
+    def _dispatch(self, sender: HostId, message: msg.Message, now: float) -> None:
         if isinstance(message, _ANSWERS):
             self._unread_by.clear()
         match message:
-            case News():
+            case msg.News():
                 for item in message.items:
                     self._take(item, sender, now)
-            case Announce():
+            case msg.Announce():
                 self._announced(sender, message, now)
-            case Buckets():
+            case msg.Buckets():
                 self._compare_buckets(sender, message, now)
-            case Stamps():
+            case msg.Stamps():
                 if not self._asked_for(message):
                     self.counters["refused bucket count"] += 1
                     return
                 send, want = repair.compare(self.store, message)
                 for item in send:
                     self._news([sender], item, own=False)
-                if want:
-                    keys = tuple(want)
-                    for start in range(0, len(keys), STAMPS_PER_DATAGRAM):
-                        page = Want(keys=keys[start : start + STAMPS_PER_DATAGRAM])
-                        self._outbox.urgent(sender, encode_message(page))
-            case Want():
+                self._urgent(sender, wants(want, STAMPS_PER_DATAGRAM))
+            case msg.Want():
                 for item in repair.wanted(self.store, message):
                     self._news([sender], item, own=False)
-            case MtuProbe():
-                self._outbox.urgent(sender, encode_message(MtuAck(message.nonce)))
-            case MtuAck():
+            case msg.MtuProbe():
+                self._urgent(sender, [msg.MtuAck(message.nonce)])
+            case msg.MtuAck():
                 self._path_mtu.answered(sender, message.nonce, now)
             case _ if isinstance(message, _SWIM_MESSAGES):
                 self.swim.receive(sender, message, now)
-            case SyncOpen() | StreamPing() | StreamPong() | Query() | Reply() | Done():
+            case (
+                msg.SyncOpen() | msg.StreamPing() | msg.StreamPong() | msg.Query() | msg.Reply() | msg.Done()
+            ):
                 self.counters["refused stream message in datagram"] += 1
             case _:
                 self._events.append(Received(sender, message))
 
-    def _announced(self, sender: HostId, message: Announce, now: float) -> None:
+    def _announced(self, sender: HostId, message: msg.Announce, now: float) -> None:
         """Fetch missing records from the first of the neighbours that announce them."""
         missing: list[Key] = []
         for stamp in message.stamps:
@@ -661,7 +617,7 @@ class Node:
         while len(self._fetching) > FETCHES_REMEMBERED:
             del self._fetching[next(iter(self._fetching))]
 
-    def _compare_buckets(self, sender: HostId, theirs: Buckets, now: float) -> None:
+    def _compare_buckets(self, sender: HostId, theirs: msg.Buckets, now: float) -> None:
         """Answer bucket hashes (repair, step 2), or start a sync when the difference is large."""
         if theirs.count & (theirs.count - 1) or theirs.count > DATAGRAM_BUCKETS:
             self.counters["refused bucket count"] += 1
@@ -674,14 +630,11 @@ class Node:
             self.store, buckets, theirs.count, most_buckets=DATAGRAM_REPAIR_BUCKETS, limit=STAMPS_PER_DATAGRAM
         )
         if messages is None:
-            address = self.address_of(sender)
-            if address is not None:
-                self._want_sync(sender, address, now)
-            return
-        for message in messages:
-            self._outbox.urgent(sender, encode_message(message))
+            self._sync_with(sender, now)
+        else:
+            self._urgent(sender, messages)
 
-    def _asked_for(self, theirs: Stamps) -> bool:
+    def _asked_for(self, theirs: msg.Stamps) -> bool:
         """Return whether these stamps can be an answer to this host's Buckets message.
 
         The table may have doubled since then. With even fewer buckets, each would hold too many records for
@@ -717,8 +670,7 @@ class Node:
             elif flood and mine.version > item.version:  # the sender is behind: update it now
                 self._news([source], mine, own=False)
             return
-        for change in changes:
-            self._events.append(Changed(change, source))
+        self._events += [Changed(change, source) for change in changes]
         self.survey.note(item)
         if item.kind == Kind.MEMBER:
             # Admit the host first, so that its admission spreads ahead of its membership record.
@@ -783,12 +735,16 @@ class Node:
         for item, senders in fresh.values():
             self._news(targets, item, own=not senders)
 
+    def _urgent(self, to: HostId, messages: Iterable[msg.Message]) -> None:
+        for message in messages:
+            self._outbox.urgent(to, encode_message(message))
+
     def _news(self, targets: Iterable[HostId], item: Item, *, own: bool) -> None:
         encoded = encode_item(item)
         if len(encoded) <= ANNOUNCE_ABOVE_BYTES:
             self._outbox.news(targets, encoded, own=own)
             return
-        announce = encode_message(Announce(stamps=(Stamp(item.kind, item.id, item.version),)))
+        announce = encode_message(msg.Announce(stamps=(msg.Stamp(item.kind, item.id, item.version),)))
         for host in targets:
             self._outbox.urgent(host, announce)
 
@@ -800,11 +756,7 @@ class Node:
         """
         if digest == self.store.digest:
             self.survey.matched(peer)
-            self.freshness.compared(peer, now)
-            self._equal.add(peer)
-            self.agreed_at = now
-            self._differing = 0
-            self._joined = True
+            self._agreed(peer, now)
             self.in_sync(now)  # in_sync remembers a true result; evaluate it while the peer is alive
             return
         self._equal.discard(peer)
@@ -814,13 +766,22 @@ class Node:
         self._repaired_at[peer] = now
         if self.store.digests.count <= DATAGRAM_BUCKETS:
             self._repair_by_datagram(peer)
-        elif (address := self.address_of(peer)) is not None:
+        else:
+            self._sync_with(peer, now)
+
+    def _agreed(self, peer: HostId, now: float) -> None:
+        """Note that this host has all of a peer's records."""
+        self.freshness.compared(peer, now)
+        self._equal.add(peer)
+        self.agreed_at, self._differing, self._joined = now, 0, True
+
+    def _sync_with(self, peer: HostId, now: float) -> None:
+        if (address := self.address_of(peer)) is not None:
             self._want_sync(peer, address, now)
 
     def _repair_by_datagram(self, peer: HostId) -> None:
         self.counters["repairs"] += 1
-        for message in repair.bucket_messages(self.store, self.store.digests.count):
-            self._outbox.urgent(peer, encode_message(message))
+        self._urgent(peer, repair.bucket_messages(self.store, self.store.digests.count))
 
     def _want_sync(self, peer: HostId, address: Address, now: float) -> bool:
         """Start a sync unless one with this peer is open. Return False if too many are open to start one."""
@@ -838,10 +799,8 @@ class Node:
         """Process the consequences of the inputs, then pack the outgoing datagrams."""
         if self._relearning and self.in_sync(now):
             self._relearning = False
-            text = (
-                "this host has recovered its lost or rolled-back state, as far as its peers (if any) know it"
-            )
-            self._events.append(RELEARNT(text))
+            what = "this host has recovered its lost or rolled-back state"
+            self._events.append(RELEARNT(f"{what}, as far as its peers (if any) know it"))
         self.ring_talk.settle(now)
         if (ring := self.ring.ring(now)) != self.sealer.keyring:
             rotated = ring.primary != self.sealer.keyring.primary
@@ -871,7 +830,7 @@ class Node:
                     self._outbox.urgent(host, encoded)
             for host, message in sends:
                 member = self.swim.members.get(host)
-                if isinstance(message, Ping) and member is not None and member.state == "failed":
+                if isinstance(message, msg.Ping) and member is not None and member.state == "failed":
                     # if both hosts have restarted meanwhile, the peer can only read a HELLO
                     self.greetings.greet(member.address, now)
                 self._outbox.urgent(host, encode_message(message))
@@ -885,28 +844,27 @@ class Node:
         """
         address = self.address_of(peer)
         if address is not None and self.sealer.session_of(peer) is not None:
-            room = size - _headers(address) - HEADER_BYTES - TAG_BYTES
+            room = size - IP_UDP_BYTES[len(address.packed)] - HEADER_BYTES - TAG_BYTES
             self._probes.append((self.sealer.seal(peer, encode_probe(nonce, room), probe=True), address))
 
     def _floor(self, peer: HostId) -> int:
         address = self.address_of(peer) or self.greetings.own
         return MTU_MIN_V4 if len(address.packed) == 4 else MTU_MIN_V6
 
-    def _swim_event(self, event: object, now: float) -> None:
+    def _swim_event(self, event: SwimEvent, now: float) -> None:
         if not isinstance(event, DigestSeen):
             self.greetings.hurry(now)
         match event:
             case DigestSeen():
                 self._digest_seen(event.peer, event.digest, now)
             case StreamProbe():
-                address = self.address_of(event.target)
-                if address is not None:
+                if (address := self.address_of(event.target)) is not None:
                     self._events.append(StreamProbeWanted(event.target, address, event.nonce))
             case MemberDegraded(degraded=True):
                 self._events.append(event)
                 self._unread(event.id, now)
             case _:
-                self._events.append(event)  # type: ignore[arg-type]  # only SwimEvent types remain
+                self._events.append(event)
 
     def _unread(self, peer: HostId, now: float) -> None:
         """Note a peer that answers over TCP but not UDP, and renew the session if that may be the cause.
@@ -927,8 +885,3 @@ class Node:
             self.greetings.greet(address, now)
         else:
             self._datagrams.append((self.sealer.seal(host, plaintext), address))
-
-
-def _headers(address: Address) -> int:
-    """Return the size of the IP and UDP headers of a datagram to ``address``."""
-    return IP_UDP_BYTES_V4 if len(address.packed) == 4 else IP_UDP_BYTES_V6

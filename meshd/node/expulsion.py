@@ -105,15 +105,13 @@ def still_needed(
     """
 
     def agrees(member: Member) -> bool:
-        record = node.store.get(Kind.HOST, member.id)
-        trusts = (
-            record is not None and isinstance(record.body, HostFacts) and record.body.operator == operator
-        )
+        facts = node.store.body(Kind.HOST, member.id)
+        trusts = isinstance(facts, HostFacts) and facts.operator == operator
         return trusts and member.last_seen is not None and member.last_seen > since
 
     if not former or not node.gate.current:
         return tuple(former)
-    others = [member for member in remaining(node) if member.id != node.me]
+    others = node.others()
     if not all(map(agrees, others)) or (others and node.agreed_at <= since):
         return tuple(former)
     return tuple(key for key in former if _in_use(node, cluster, key))

@@ -65,8 +65,8 @@ class Freshness:
         return [member for member in self._others() if member.id in listed] if listed else []
 
     def _listed(self) -> tuple[HostId, ...]:
-        record = self._store.get(Kind.UNCHECKED, self._me)
-        return record.body.hosts if record is not None and isinstance(record.body, Unchecked) else ()
+        body = self._store.body(Kind.UNCHECKED, self._me)
+        return body.hosts if isinstance(body, Unchecked) else ()
 
     def _write(self, hosts: tuple[HostId, ...], now: float) -> None:
         me, before = self._me, self._store.get(Kind.UNCHECKED, self._me)

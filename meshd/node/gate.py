@@ -105,9 +105,8 @@ class Gate:
 
     def shared_token(self, key: RingKey) -> Item:
         """Build a record for the shared token, which contains this ring key."""
-        return Item(
-            Kind.INVITATION, token_key(key), FOUNDING, Invitation(key.id, key.secret, ring=check(key))
-        )
+        body = Invitation(key.id, key.secret, ring=check(key))
+        return Item(Kind.INVITATION, token_key(key), FOUNDING, body)
 
     def ended(self, token: Invitation, now_ms: int, host: HostId = b"") -> Answer | None:
         """Return why a token is no longer valid, or None.

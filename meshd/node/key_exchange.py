@@ -201,9 +201,8 @@ class KeyExchange:
                 self.ask(host, now)
         if self._offer is not None and now >= self._offer_at:
             self._offers += 1
-            self._offer_at = now + (
-                OFFER_EVERY_S if self._offers < OFFER_SLOWLY_AFTER else OFFER_SLOWLY_AFTER
-            )
+            pause_s = OFFER_EVERY_S if self._offers < OFFER_SLOWLY_AFTER else OFFER_SLOWLY_AFTER
+            self._offer_at = now + pause_s
             token, addresses = self._offer
             for address in addresses:
                 self._send(self._keys.ask_to_join(token, self._public, now), address)
@@ -225,10 +224,9 @@ class KeyExchange:
     def ask(self, host: HostId, now: float, address: Address | None = None) -> None:
         """Request the ring key from one member, if its public key and address are known."""
         address = address or self._addresses().get(host)
-        trusted = host not in self._authority.expelled and self._authority.has_key(
-            host, self._keys.public(host)
-        )
-        if trusted and address is not None and (question := self._keys.ask(host, now)) is not None:
+        if host in self._authority.expelled or not self._authority.has_key(host, self._keys.public(host)):
+            return
+        if address is not None and (question := self._keys.ask(host, now)) is not None:
             self._send(question, address)
 
     def due(self, me: HostId, alive: Iterable[HostId], now: float) -> bool:

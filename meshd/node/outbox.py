@@ -4,7 +4,7 @@ Urgent messages are sent at once. Record updates fill whole datagrams and are li
 with this host's own updates ahead of relayed ones.
 """
 
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Iterable
 
 from meshd.config import PLAINTEXT_MAX_BYTES
@@ -33,31 +33,20 @@ class Outbox:
     """A queue per host, and one token bucket for all updates."""
 
     def __init__(self, now: float) -> None:
-        self._queues: dict[HostId, _Queue] = {}
+        self._queues: defaultdict[HostId, _Queue] = defaultdict(_Queue)
         self._tokens = float(NEWS_BURST_BYTES)
         self._filled_at = now
         self._blocked = False
 
     def urgent(self, to: HostId, message: bytes) -> None:
         """Queue an encoded message that is not paced, such as a probe, an answer or a suspicion."""
-        self._queue(to).urgent.append(message)
+        self._queues[to].urgent.append(message)
 
     def news(self, to: Iterable[HostId], item: bytes, *, own: bool) -> None:
         """Queue one encoded item for several hosts."""
         for host in to:
-            queue = self._queue(host)
+            queue = self._queues[host]
             (queue.own if own else queue.relayed).append(item)
-
-    def _queue(self, host: HostId) -> _Queue:
-        queue = self._queues.get(host)
-        if queue is None:
-            queue = self._queues[host] = _Queue()
-        return queue
-
-    @property
-    def waiting(self) -> int:
-        """The number of records that pacing is holding back."""
-        return sum(len(queue.own) + len(queue.relayed) for queue in self._queues.values())
 
     def deadline(self) -> float:
         """When ``pack`` can send more, inf when nothing waits."""
@@ -74,7 +63,6 @@ class Outbox:
             for host, queue in self._queues.items():
                 while queue.urgent or (self._tokens > 0 and getattr(queue, kind)):
                     sent.append((host, self._datagram(queue, getattr(queue, kind))))
-        self._blocked = False
         for host in [h for h, q in self._queues.items() if not (q.urgent or q.own or q.relayed)]:
             del self._queues[host]
         self._blocked = bool(self._queues)

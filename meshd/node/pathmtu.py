@@ -7,7 +7,7 @@ whole IP packets, in bytes.
 """
 
 from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 
 import msgspec
 
@@ -43,20 +43,19 @@ class Path(msgspec.Struct, frozen=True):
     tried: int
 
 
-class _Round:
+class _Round(msgspec.Struct):
     """One measurement of one path, starting at the full size."""
 
-    def __init__(self, target: int, floor: int, hint: int) -> None:
-        self.target = target
-        self.floor = floor
-        self.hint = hint  # the previous result, which is probably still right
-        self.carried = 0  # largest size answered
-        self.lost = target + 1  # smallest size that went unanswered
-        self.size = target
-        self.confirming = False
-        self.left = MTU_PROBE_TRIES
-        self.nonce = 0
-        self.until = 0.0
+    target: int
+    floor: int
+    hint: int  # the previous result, which is probably still right
+    size: int  # the size that is being probed
+    lost: int  # smallest size that went unanswered
+    carried: int = 0  # largest size answered
+    confirming: bool = False
+    left: int = MTU_PROBE_TRIES
+    nonce: int = 0
+    until: float = 0.0
 
     def answered(self) -> int | None:
         """Note that ``size`` was answered.
@@ -111,14 +110,9 @@ class PathMtu:
         self._next_at = float("inf")
         self._rounds: dict[HostId, _Round] = {}
         self._narrow: dict[HostId, float] = {}  # when to measure each path with a reduced MTU again
-        self._paths: dict[HostId, Path] = {}
+        self.paths: dict[HostId, Path] = {}  # the measured paths, by peer
         self._probes: list[Probe] = []
         self._changed: list[HostId] = []
-
-    @property
-    def paths(self) -> Mapping[HostId, Path]:
-        """The measured paths, by peer."""
-        return self._paths
 
     # --- inputs ---------------------------------------------------------------------------------------------
     def underlay(self, mtu: int, now: float) -> None:
@@ -144,7 +138,7 @@ class PathMtu:
 
     def carries(self, peer: HostId) -> int:
         """Return the largest size known to pass, even during a measurement, or 0 if none is known."""
-        found, known = self._rounds.get(peer), self._paths.get(peer)
+        found, known = self._rounds.get(peer), self.paths.get(peer)
         if found is not None and found.lost <= found.target:
             return found.carried
         return known.mtu if known is not None else 0
@@ -172,7 +166,7 @@ class PathMtu:
             self._soon.pop(peer, None)
             self._rounds.pop(peer, None)
             self._narrow.pop(peer, None)
-            if self._paths.pop(peer, None) is not None:
+            if self.paths.pop(peer, None) is not None:
                 self._changed.append(peer)
 
     def answered(self, peer: HostId, nonce: int, now: float) -> None:
@@ -232,8 +226,8 @@ class PathMtu:
         if peer not in self._rounds:
             target, floor = min(self._mine, self._theirs.get(peer) or self._mine), self._floor(peer)
             if target >= floor:
-                known = self._paths.get(peer)
-                self._rounds[peer] = _Round(target, floor, known.mtu if known is not None else 0)
+                hint = self.paths[peer].mtu if peer in self.paths else 0
+                self._rounds[peer] = _Round(target, floor, hint, size=target, lost=target + 1)
                 self._probe(peer, self._rounds[peer], now)
 
     def _probe(self, peer: HostId, found: _Round, now: float) -> None:
@@ -251,6 +245,6 @@ class PathMtu:
         if result != found.target:
             self._narrow[peer] = now + NARROW_AGAIN_S
         path = Path(peer, result, found.target)
-        if result and self._paths.get(peer) != path:
-            self._paths[peer] = path
+        if result and self.paths.get(peer) != path:
+            self.paths[peer] = path
             self._changed.append(peer)

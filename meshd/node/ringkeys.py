@@ -133,14 +133,12 @@ class RingKeys:
         same = self._wanted.counter + 1 if number == self._wanted.incarnation else 0
         version = Version(number, max(wall_ms, same), self._me)
         taken = {key.id for key in (self._given.key, *self._others)}
-        key_id = next(each for each in iter(self._random_id, None) if each not in taken)
+        while (key_id := int.from_bytes(self._entropy(2), "big")) in taken:
+            continue
         key = RingKey(key_id, self._entropy(SECRET_BYTES))
         self._take(VersionedKey(version, key, expelled, signature), now, in_use=False)
         facts = RingKeyFacts(key.id, check(key), authority.without, expelled, signature, authority.stamp)
         return Item(Kind.RING_KEY, bytes(ID_BYTES), version, facts)
-
-    def _random_id(self) -> int:
-        return int.from_bytes(self._entropy(2), "big")
 
     def _take(self, given: VersionedKey, now: float, *, in_use: bool, joining: bool = False) -> None:
         alone = joining or given.version.incarnation > self._given.version.incarnation

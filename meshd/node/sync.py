@@ -17,7 +17,7 @@ from meshd.state.store import Store
 from meshd.wire.codec import encode_item
 from meshd.wire.errors import WireError
 
-_STAMPS_PER_MESSAGE = 256
+_STAMPS_PER_PAGE = 256
 _KEYS_PER_WANT = 512
 _PAGE_BYTES = 2 * STREAM_RECORD_BYTES
 _ITEMS_PER_PAGE = 256
@@ -71,8 +71,7 @@ class SyncSession:
                 self._differing |= dict.fromkeys(repair.differing(self._store, message))
             case "buckets", Done():
                 self._phase = "items"
-                differing, limit = self._differing, _STAMPS_PER_MESSAGE
-                yield from repair.stamp_messages(self._store, differing, self._count, limit)
+                yield from repair.stamp_messages(self._store, self._differing, self._count, _STAMPS_PER_PAGE)
                 yield Done()
             case "stamps", Stamps() if message.count == self._count:
                 send, want = repair.compare(self._store, message)
@@ -115,7 +114,7 @@ def pages(items: Iterable[Item]) -> Iterator[News]:
         yield News(items=tuple(page))
 
 
-def wants(keys: Sequence[Key]) -> Iterator[Want]:
-    """Ask for the items of these keys, _KEYS_PER_WANT at a time."""
-    for start in range(0, len(keys), _KEYS_PER_WANT):
-        yield Want(keys=tuple(keys[start : start + _KEYS_PER_WANT]))
+def wants(keys: Sequence[Key], most: int = _KEYS_PER_WANT) -> Iterator[Want]:
+    """Ask for the records with these keys, at most ``most`` in each message."""
+    for start in range(0, len(keys), most):
+        yield Want(keys=tuple(keys[start : start + most]))

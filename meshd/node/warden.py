@@ -107,19 +107,18 @@ class Warden:
 
     def sponsor(self, host: HostId, now: float) -> None:
         """Admit a host whose session used the current key, once that session's member record has arrived."""
-        record = self._store.get(Kind.MEMBER, host)
-        facts = None if record is None else record.body
+        facts = self._store.body(Kind.MEMBER, host)
         if not isinstance(facts, MemberFacts) or self._newcomers.get(host) != facts.session:
             return
         del self._newcomers[host]
         if not self._gate.current or self._authority.has_other_key(host, facts.key):
             return
         by, at_ms, token = self._me, self._node.wall_ms(now), ""
-        earlier = self._store.get(Kind.ADMISSION, host)
-        if earlier is not None and isinstance(earlier.body, Admission):
+        earlier = self._store.body(Kind.ADMISSION, host)
+        if isinstance(earlier, Admission):
             if self._authority.knows(host, facts):
                 return
-            by, at_ms, token = earlier.body.by, earlier.body.at_ms, earlier.body.token
+            by, at_ms, token = earlier.by, earlier.at_ms, earlier.token
         admission = self._authority.admission(host, Keys(facts.key, facts.signer), by, at_ms, token)
         self._node.merge(admission, None, now)
 

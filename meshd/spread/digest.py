@@ -55,7 +55,7 @@ class DigestTable:
         self._hasher = hashlib.blake2b(key=secret, digest_size=DIGEST_BYTES)
         self._hashes: dict[Key, int] = {}
         self._root = 0
-        self._count = 1
+        self.count = 1  # the number of buckets: a power of two that grows with the state
         self._buckets = [_Bucket()]
         self._halves: list[_Bucket] = []  # the next larger table: two buckets for each one split so far
 
@@ -66,11 +66,6 @@ class DigestTable:
     def root(self) -> bytes:
         """The 16-byte digest of all records."""
         return self._root.to_bytes(DIGEST_BYTES, "big")
-
-    @property
-    def count(self) -> int:
-        """The number of buckets: a power of two that grows with the state."""
-        return self._count
 
     def put(self, key: Key, version: Version) -> None:
         """Add ``key`` at ``version`` to the digest, replacing its previous version."""
@@ -85,7 +80,7 @@ class DigestTable:
         for bucket in self._homes(key):
             bucket.sum = (bucket.sum + delta) % _MODULUS
             bucket.keys[key] = None
-        if self._halves or len(self._hashes) > 2 * BUCKET_ITEMS * self._count:
+        if self._halves or len(self._hashes) > 2 * BUCKET_ITEMS * self.count:
             self._grow()
 
     def remove(self, key: Key) -> None:
@@ -98,60 +93,49 @@ class DigestTable:
             bucket.sum = (bucket.sum - value) % _MODULUS
             bucket.keys.pop(key, None)
 
-    def _homes(self, key: Key) -> Iterator["_Bucket"]:
+    def _homes(self, key: Key) -> Iterator[_Bucket]:
         """Yield the bucket of ``key``, and also its bucket in the next table if that exists already."""
-        yield self._buckets[bucket_of(key, self._count)]
-        if self._halves:
-            index = bucket_of(key, 2 * self._count)
-            if index < len(self._halves):
-                yield self._halves[index]
+        yield self._buckets[bucket_of(key, self.count)]
+        if self._halves and (index := bucket_of(key, 2 * self.count)) < len(self._halves):
+            yield self._halves[index]
 
     def _grow(self) -> None:
         """Split the next SPLITS_A_PUT buckets, and switch to the larger table after the last one."""
-        if self._count >= MAX_BUCKETS:
+        if self.count >= MAX_BUCKETS:
             return
         first = len(self._halves) // 2
         for bucket in self._buckets[first : first + SPLITS_A_PUT]:
             self._halves += self._split(bucket)
-        if len(self._halves) == 2 * self._count:
-            self._count *= 2
+        if len(self._halves) == 2 * self.count:
+            self.count *= 2
             self._buckets, self._halves = self._halves, []
 
-    def _split(self, bucket: "_Bucket") -> tuple["_Bucket", "_Bucket"]:
+    def _split(self, bucket: _Bucket) -> tuple[_Bucket, _Bucket]:
         halves = _Bucket(), _Bucket()
         for key in bucket.keys:
-            half = halves[bucket_of(key, 2 * self._count) & 1]
-            half.sum += self._hashes[key]
+            half = halves[bucket_of(key, 2 * self.count) & 1]
+            half.sum = (half.sum + self._hashes[key]) % _MODULUS
             half.keys[key] = None
-        for half in halves:
-            half.sum %= _MODULUS
         return halves
-
-    def _sums_at(self, count: int) -> list[int]:
-        sums = [0] * count
-        for key, value in self._hashes.items():
-            index = bucket_of(key, count)
-            sums[index] = (sums[index] + value) % _MODULUS
-        return sums
 
     def hashes(self, count: int) -> bytes:
         """Return ``count`` bucket hashes of 8 bytes each, concatenated. ``count`` is any power of two."""
-        if count == self._count:
-            sums = [bucket.sum for bucket in self._buckets]
-        elif count < self._count:
-            step, own = self._count // count, [bucket.sum for bucket in self._buckets]
-            sums = [sum(own[i : i + step]) for i in range(0, self._count, step)]
+        if count <= self.count:
+            step, own = self.count // count, [bucket.sum for bucket in self._buckets]
+            sums = own if step == 1 else [sum(own[i : i + step]) for i in range(0, self.count, step)]
         else:
-            sums = self._sums_at(count)
+            sums = [0] * count
+            for key, value in self._hashes.items():
+                sums[bucket_of(key, count)] += value
         return b"".join((value & _BUCKET_MASK).to_bytes(BUCKET_HASH_BYTES, "big") for value in sums)
 
     def keys_in(self, buckets: Iterable[int], count: int) -> Iterator[Key]:
         """Yield the keys in ``buckets``, numbered as in a table of ``count`` buckets."""
         for bucket in buckets:
-            if count <= self._count:
-                step = self._count // count
+            if count <= self.count:
+                step = self.count // count
                 for own in range(bucket * step, (bucket + 1) * step):
                     yield from self._buckets[own].keys
             else:
-                own = bucket // (count // self._count)
+                own = bucket // (count // self.count)
                 yield from (key for key in self._buckets[own].keys if bucket_of(key, count) == bucket)

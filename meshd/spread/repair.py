@@ -34,14 +34,14 @@ def differing(store: Store, theirs: Buckets) -> list[int]:
     return [theirs.first + number for number, at in both if theirs.hashes[at] != mine[at]]
 
 
+def _stored(store: Store, keys: Iterable[Key]) -> Iterator[Item]:
+    return filter(None, map(store.lookup, keys))
+
+
 def stamps(store: Store, buckets: Iterable[int], count: int) -> list[Stamp]:
     """Return the stamps of all records in ``buckets``."""
-    found = []
-    for key in store.digests.keys_in(buckets, count):
-        item = store.lookup(key)
-        if item is not None:
-            found.append(Stamp(kind=key.kind, id=key.id, version=item.version))
-    return found
+    items = _stored(store, store.digests.keys_in(buckets, count))
+    return [Stamp(item.kind, item.id, item.version) for item in items]
 
 
 def stamp_messages(store: Store, buckets: Iterable[int], count: int, limit: int) -> Iterator[Stamps]:
@@ -91,15 +91,10 @@ def compare(store: Store, theirs: Stamps) -> tuple[list[Item], list[Key]]:
         elif mine.version > stamp.version:
             send.append(mine)
     buckets = dict.fromkeys(bucket for bucket in theirs.buckets if bucket < theirs.count)
-    for key in store.digests.keys_in(buckets, theirs.count):
-        if key not in named:
-            item = store.lookup(key)
-            if item is not None:
-                send.append(item)
+    send += _stored(store, (key for key in store.digests.keys_in(buckets, theirs.count) if key not in named))
     return send, want
 
 
 def wanted(store: Store, want: Want) -> list[Item]:
     """Return the records that a peer requested, as far as this host has them."""
-    found = (store.lookup(Key(kind, item_id)) for kind, item_id in want.keys)
-    return [item for item in found if item is not None]
+    return [*_stored(store, map(Key._make, want.keys))]

@@ -66,14 +66,10 @@ class Rings:
 
     def targets(self, rng: Rng, exclude: HostId | None) -> tuple[HostId, ...]:
         """Return the recipients of one record: the neighbours and some random hosts, except ``exclude``."""
-        chosen = dict.fromkeys(self.neighbours())
         if self._others is None:
-            self._others = sorted(self._hosts - {self._me, *chosen})
-        if self._others:
-            for host in rng.sample(self._others, min(RANDOM_NEIGHBOURS, len(self._others))):
-                chosen[host] = None
-        chosen.pop(exclude, None)  # type: ignore[arg-type]  # popping None is a no-op
-        return tuple(chosen)
+            self._others = sorted(self._hosts - {self._me, *self.neighbours()})
+        extra = rng.sample(self._others, min(RANDOM_NEIGHBOURS, len(self._others))) if self._others else ()
+        return tuple(host for host in (*self.neighbours(), *extra) if host != exclude)
 
 
 def _place(ring: int, host: HostId) -> bytes:

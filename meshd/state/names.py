@@ -72,9 +72,7 @@ def _ids(found: Ids | None) -> tuple[EndpointId, ...]:
 
 
 def _add(index: _Index, network: NetworkId, key: str | bytes, id_: EndpointId) -> None:
-    of_network = index.get(network)
-    if of_network is None:
-        of_network = index[network] = {}
+    of_network = index.setdefault(network, {})
     found = of_network.setdefault(key, id_)
     if found is not id_:
         of_network[key] = (*_ids(found), id_)

@@ -71,6 +71,11 @@ class Store:
         """Return the record or tombstone, or None."""
         return self._kinds[kind].get(item_id)
 
+    def body(self, kind: int, item_id: bytes) -> Body:
+        """Return the body of the record or tombstone, or None."""
+        item = self._kinds[kind].get(item_id)
+        return None if item is None else item.body
+
     def live(self, kind: int) -> Iterator[Item]:
         """Yield the records of a kind, except tombstones."""
         return (item for item in self._kinds[kind].values() if not item.dead)
@@ -116,19 +121,21 @@ class Store:
         """Store a record if it is newer and not void. Returns its Change, then any it caused; else []."""
         if not self.newer(item):
             return []
-        kind = self._kinds[item.kind]
+        key, kind = item.key, self._kinds[item.kind]
         before = kind.get(item.id)
         kind[item.id] = item
         if item.kind < FIRST_LOCAL_KIND:
-            self.digests.put(item.key, item.version)
-        changes = [Change(item.key, item, before)]
+            self.digests.put(key, item.version)
+        changes = [Change(key, item, before)]
         if item.kind == Kind.ENDPOINT:
             if before is not None:
                 self._by_origin.get(before.origin, {}).pop(item.id, None)
             self._by_origin.setdefault(item.origin, {})[item.id] = None
             self._highest[item.origin] = max(item.seq, self._highest.get(item.origin, 0))
+        elif item.kind == Kind.LOCAL_ENDPOINT and item.dead:
+            self._ended[item.id] = None
         elif item.kind == Kind.LOCAL_ENDPOINT:
-            self._file_local(item)
+            self._ended.pop(item.id, None)
         elif item.kind in (Kind.HOST, Kind.FORGOTTEN):
             changes += self._sink(item.id)
         if before is not None and item.kind in RESTORABLE:
@@ -182,12 +189,6 @@ class Store:
     def ended_locals(self) -> Set[bytes]:
         """Return the ids of the tombstones of endpoints on host-local networks. Do not modify the result."""
         return self._ended.keys()
-
-    def _file_local(self, item: Item) -> None:
-        if item.dead:
-            self._ended[item.id] = None
-        else:
-            self._ended.pop(item.id, None)
 
     def _sink(self, origin: HostId) -> list[Change]:
         """Drop the endpoint records written by the host ``origin`` that have become void."""

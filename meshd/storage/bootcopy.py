@@ -97,10 +97,8 @@ class BootCopy:
             return "it is damaged (a wrong format number)"
         except ValueError as error:
             return f"it is damaged ({error})"
-        later = self._last_start(held) > self._last_start(kept)
-        return (
-            "" if later or _contents(held) == _contents(kept) else "it is older than the last state written"
-        )
+        current = self._last_start(held) > self._last_start(kept) or _contents(held) == _contents(kept)
+        return "" if current else "it is older than the last state written"
 
     def begin(self, state_dir: Path) -> None:
         """Synchronise the copy with ``state_dir``, and open it for appending."""

@@ -39,14 +39,10 @@ class Identity(msgspec.Struct, frozen=True):
     """This host's id and secrets."""
 
     host: HostId
-    # The key for the digest of the cluster's state. It is the same on all hosts.
-    secret: bytes
-    # This host's private key (wire/hostkeys.py).
-    key: bytes
-    # True if the state on disk belonged to another machine and was moved aside.
-    cloned: bool = False
-    # True if the identity was just created, so no address has been allocated under it yet.
-    new: bool = False
+    secret: bytes  # the key for the digest of the cluster's state; the same on all hosts
+    key: bytes  # this host's private key (wire/hostkeys.py)
+    cloned: bool = False  # the state on disk belonged to another machine, and was moved aside
+    new: bool = False  # the identity was just created, so no address has been allocated under it yet
 
 
 def lock(state_dir: Path) -> int:

@@ -20,8 +20,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 from meshd.model import Item, Key
-from meshd.wire.codec import decode_item, encode_item
 from meshd.wire.errors import WireError
+from meshd.wire.items import decode_item, encode_item
 
 JOURNAL_MAGIC = b"meshdjn1"
 SNAPSHOT_MAGIC = b"meshdsn1"
@@ -46,14 +46,10 @@ class JournalRead(NamedTuple):
     """The result of reading a journal."""
 
     entries: list[Entry]
-    # The file's size in bytes, without a last record that a crash interrupted.
-    good: int = 0
-    # The size of that interrupted record in bytes.
-    cut: int = 0
-    # Where acknowledged records were damaged and skipped, or "" if none were.
-    damaged: str = ""
-    # The file's contents without the damaged records. Empty unless ``damaged`` is set.
-    mended: bytes = b""
+    good: int = 0  # the file's size in bytes, without a last record that a crash interrupted
+    cut: int = 0  # the size of that interrupted record in bytes
+    damaged: str = ""  # where acknowledged records were damaged and skipped, or "" if none were
+    mended: bytes = b""  # the file's contents without the damaged records; empty unless ``damaged`` is set
 
 
 def pack_entries(entries: Iterable[Entry]) -> bytes:

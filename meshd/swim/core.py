@@ -16,9 +16,9 @@ import msgspec
 
 from meshd.config import RESTART_MAX_S
 from meshd.messages import Ack, IndirectAck, Message, Nack, Ping, PingReq, Restarting, Suspect, View
-from meshd.model import Address, HostId, Item, MemberFacts, Rng, SessionId
+from meshd.model import Address, Body, HostId, Item, MemberFacts, Rng, SessionId
 from meshd.swim import events, health
-from meshd.swim.members import VIEW_ACCUSES, Member, Roster, State, obeyed
+from meshd.swim.members import VIEW_ACCUSES, Roster, State, obeyed
 from meshd.swim.others import Others
 from meshd.swim.outbox import Flood, Outbox, drain
 from meshd.swim.own import Answer, OwnClaim
@@ -59,28 +59,18 @@ class Swim:
         self._relays = Relays()
         self._prober = Prober(self._roster, self.health, PeriodClock(me, wall_offset_s), self._out, rng)
         self._others = Others(self._roster, self._prober, self.health, self._out)
-        self._roster.members[me].last_seen = now
+        self.members = self._roster.members
+        """All known members, this host included. Read only."""
+        self.addresses: Mapping[HostId, Address] = self._roster.addresses
+        """The gossip address of every other member that has not left."""
+        self.members[me].last_seen = now
 
     # --- state --------------------------------------------------------------------------------------------
-    @property
-    def members(self) -> dict[HostId, Member]:
-        """All known members, this host included. Read only."""
-        return self._roster.members
 
     @property
     def incarnation(self) -> int:
         """This host's incarnation."""
         return self._own.incarnation
-
-    @property
-    def addresses(self) -> Mapping[HostId, Address]:
-        """The gossip address of every other member that has not left."""
-        return self._roster.addresses
-
-    @property
-    def generation(self) -> int:
-        """Changes whenever ``alive_ids`` does."""
-        return self._roster.generation
 
     @property
     def clone_heard_at(self) -> float:
@@ -110,7 +100,7 @@ class Swim:
         elif item.id != self.me:
             self._others.take(item, now)
         else:
-            self._answer(self._own.heard(item, now), item, None)
+            self._answer(self._own.heard(item, now), item.version.incarnation, facts=item.body)
 
     def readmit(self, item: Item, now: float) -> None:
         """Process the MEMBER record of a readmitted host, even if it is marked locally as having left."""
@@ -121,13 +111,12 @@ class Swim:
     def raise_incarnation(self, at_least: int, now: float) -> None:
         """Raise this host's incarnation above one that a peer has for it, if the peer's is higher."""
         self._woke(now)
-        self._answer(self._own.known_at(at_least, now), at_least, None)
+        self._answer(self._own.known_at(at_least, now), at_least)
 
     def heard(self, sender: HostId, now: float) -> None:
         """Note that an authenticated datagram arrived. This does not affect failure detection."""
         self._woke(now)
-        member = self.members.get(sender)
-        if member is not None:
+        if (member := self.members.get(sender)) is not None:
             member.last_seen = now
 
     def receive(self, sender: HostId, message: Message, now: float) -> None:
@@ -157,8 +146,6 @@ class Swim:
                 self._others.suspected(sender, message, now)
             case Restarting():
                 self._others.restarts(sender, message, now)
-            case _:
-                pass
 
     def stream_pong(self, target: HostId, nonce: int, now: float) -> None:
         """Report that the target of a StreamProbe event has answered."""
@@ -248,19 +235,17 @@ class Swim:
         self.health.note(health.PAUSED)
         self._out.events.append(events.Paused(late))
 
-    def _answer(self, answer: Answer, claim: Item | int, accuser: HostId | None) -> None:
+    def _answer(
+        self, answer: Answer, incarnation: int, accuser: HostId | None = None, facts: Body = None
+    ) -> None:
         """Emit the events and health changes that result from a claim about this host."""
-        incarnation = claim.version.incarnation if isinstance(claim, Item) else claim
         if answer is Answer.WILD:
             self._out.events.append(events.WildClaim(self.me, incarnation))
         elif answer is Answer.REFUTED:
             self.health.note(health.SELF_REFUTED)
             self._out.events.append(events.SelfAccused(incarnation, accuser))
-        elif answer not in (Answer.CLONED, Answer.YIELDED):
-            pass
-        elif isinstance(claim, Item) and isinstance(claim.body, MemberFacts):
-            yields = answer is Answer.YIELDED
-            self._out.events.append(events.Cloned(claim.version.writer, claim.body, yields))
+        elif answer in (Answer.CLONED, Answer.YIELDED) and isinstance(facts, MemberFacts):
+            self._out.events.append(events.Cloned(facts.session, facts, yields=answer is Answer.YIELDED))
         self._roster.apply(self._own.item)
 
     def _read(self, peer: HostId, digest: bytes, you: View, now: float) -> None:
@@ -287,10 +272,8 @@ class Swim:
             self._ping(ask.target, nonce)
 
     def _relay_ack(self, sender: HostId, nonce: int, now: float) -> bool:
-        found = self._relays.ack(sender, nonce)
-        if found is None:
+        if (relay := self._relays.ack(sender, nonce)) is None:
             return False
-        relay, answer = found
         direct_ack(self.members[sender], relay.sent, now, self._out)
-        self._out.sends.append((relay.accuser, answer))
+        self._out.sends.append((relay.accuser, IndirectAck(relay.asked_nonce)))
         return True

@@ -14,10 +14,7 @@ PAUSED = 1
 class Health:
     """The score, 0..HEALTH_MAX."""
 
-    __slots__ = ("score",)
-
-    def __init__(self) -> None:
-        self.score = 0
+    score = 0
 
     @property
     def scale(self) -> int:

@@ -12,6 +12,8 @@ not end a suspicion (SWIM 4.2).
 import enum
 from collections.abc import Collection, Iterable, Mapping
 
+import msgspec
+
 from meshd.config import INCARNATION_MAX
 from meshd.messages import View
 from meshd.model import Address, HostId, Item, Kind, MemberFacts, Rank, Version
@@ -43,26 +45,18 @@ VIEW_ACCUSES = 2
 PARTICIPATES = frozenset({State.ALIVE, State.SUSPECT})
 
 
-class Member:
-    """One host, as this host sees it."""
+class Member(msgspec.Struct, eq=False):
+    """One host, as this host sees it. Times are monotonic seconds."""
 
-    __slots__ = (
-        "facts", "id", "last_seen", "restart_incarnation", "restart_until", "rtt_s", "suspicion",
-        "unanswered_since", "version",
-    )  # fmt: skip
-
-    def __init__(self, item_id: HostId, version: Version, facts: MemberFacts) -> None:
-        self.id = item_id
-        self.version = version  # the version of the member's newest membership record
-        self.facts = facts
-        self.suspicion: Suspicion | None = None
-        # Since when the member has answered only over TCP, in monotonic seconds; None while UDP works.
-        self.unanswered_since: float | None = None
-        self.rtt_s: float | None = None  # the smoothed round-trip time of direct acks, if any
-        # When the member's last authenticated datagram arrived, in monotonic seconds; None before the first.
-        self.last_seen: float | None = None
-        self.restart_incarnation = -1
-        self.restart_until = 0.0
+    id: HostId
+    version: Version  # the version of the member's newest membership record
+    facts: MemberFacts
+    suspicion: Suspicion | None = None
+    unanswered_since: float | None = None  # since when it has answered only over TCP; None while UDP works
+    rtt_s: float | None = None  # the smoothed round-trip time of direct acks, if any
+    last_seen: float | None = None  # when its last authenticated datagram arrived; None before the first
+    restart_incarnation: int = -1
+    restart_until: float = 0.0
 
     @property
     def incarnation(self) -> int:
@@ -119,8 +113,6 @@ class Roster:
         self.failed: list[HostId] = []
         # The gossip address of every other member that has not left.
         self.addresses: dict[HostId, Address] = {}
-        # Changes whenever the set of alive and suspect hosts does, so that callers can cache it.
-        self.generation = 0
 
     def apply(self, item: Item) -> tuple[Member, State | None, MemberFacts | None] | None:
         """Apply a claim. Returns the member with its previous state and facts, or None if the claim loses."""
@@ -161,7 +153,6 @@ class Roster:
             (self.failed.append if after is State.FAILED else self.failed.remove)(member.id)
         if (before in PARTICIPATES) != (after in PARTICIPATES):
             (self.ring.add if after in PARTICIPATES else self.ring.remove)(member.id)
-            self.generation += 1
 
 
 def bearers(members: Iterable[Member], gone: Collection[HostId]) -> dict[str, HostId | None]:

@@ -2,6 +2,8 @@
 
 from typing import TypeVar
 
+import msgspec
+
 from meshd.messages import Message, Restarting, Suspect
 from meshd.model import HostId, Item
 from meshd.swim.events import SwimEvent
@@ -11,14 +13,13 @@ Flood = tuple[Suspect | Restarting, HostId | None]
 """A message for the ring neighbours, and the neighbour from which it came, if any."""
 
 
-class Outbox:
+class Outbox(msgspec.Struct):
     """Pending output. Each list is in the order in which its entries were produced."""
 
-    def __init__(self) -> None:
-        self.sends: list[tuple[HostId, Message]] = []
-        self.flood: list[Flood] = []
-        self.items: list[Item] = []
-        self.events: list[SwimEvent] = []
+    sends: list[tuple[HostId, Message]] = []
+    flood: list[Flood] = []
+    items: list[Item] = []
+    events: list[SwimEvent] = []
 
 
 def drain(queue: list[T]) -> list[T]:

@@ -65,8 +65,7 @@ class OwnClaim:
         self._leapt = False
         self.clone_heard_at = -math.inf
         """When another process last claimed this identity."""
-        self.pending = True  # ``item`` has changed since the caller last took it
-        self.item = self._claim(min(incarnation, INCARNATION_MAX), Rank.ALIVE)
+        self._claim(min(incarnation, INCARNATION_MAX), Rank.ALIVE)
 
     @property
     def incarnation(self) -> int:
@@ -136,8 +135,7 @@ class OwnClaim:
 
     def leave(self) -> None:
         """Leave permanently. No claims are refuted afterwards."""
-        self.item = self._claim(self.incarnation, Rank.LEFT)
-        self.pending = True
+        self._claim(self.incarnation, Rank.LEFT)
 
     def move(self, facts: MemberFacts, now: float) -> None:
         """Announce new facts, such as a new address."""
@@ -170,9 +168,9 @@ class OwnClaim:
         return True
 
     def _raise_above(self, incarnation: int) -> None:
-        self.item = self._claim(max(self.incarnation, incarnation) + 1, Rank.ALIVE)
-        self.pending = True
+        self._claim(max(self.incarnation, incarnation) + 1, Rank.ALIVE)
 
-    def _claim(self, incarnation: int, rank: Rank) -> Item:
+    def _claim(self, incarnation: int, rank: Rank) -> None:
         version = Version(incarnation, rank, self._facts.session)
-        return Item(kind=Kind.MEMBER, id=self._me, version=version, body=self._facts)
+        self.item = Item(kind=Kind.MEMBER, id=self._me, version=version, body=self._facts)
+        self.pending = True  # ``item`` has changed since the caller last took it

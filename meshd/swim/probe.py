@@ -10,6 +10,8 @@ score at the start of the round.
 
 import math
 
+import msgspec
+
 from meshd.config import PROBE_PERIOD_S
 from meshd.messages import PingReq
 from meshd.model import HostId, Rng
@@ -30,29 +32,23 @@ RETRY_FAILED_PER_S = 1.0  # how often the cluster as a whole pings each failed m
 RTT_GAIN = 0.125  # smoothing of a member's round trip time: RFC 6298's alpha
 
 
-class Round:
+class Round(msgspec.Struct):
     """One probe of one member. ``scale`` (the timeout factor) and ``incarnation`` are fixed at its start."""
 
-    __slots__ = (
-        "acked", "again_at", "direct", "escalate_at", "excused", "helpers", "incarnation", "nacks",
-        "nonce", "pings_left", "scale", "sent", "streamed", "target",
-    )  # fmt: skip
-
-    def __init__(self, target: Member, nonce: int, now: float, scale: int) -> None:
-        self.target = target.id
-        self.incarnation = target.incarnation
-        self.nonce = nonce
-        self.sent = now
-        self.scale = scale
-        self.escalate_at = now + PROBE_TIMEOUT_S * scale
-        self.helpers: list[HostId] = []
-        self.nacks: set[HostId] = set()
-        self.acked = False
-        self.direct = False
-        self.excused = False
-        self.streamed = False
-        self.again_at = math.inf
-        self.pings_left = DEGRADED_PINGS
+    target: HostId
+    incarnation: int
+    nonce: int
+    sent: float
+    scale: int
+    escalate_at: float
+    helpers: list[HostId] = []
+    nacks: set[HostId] = set()
+    acked: bool = False
+    direct: bool = False
+    excused: bool = False
+    streamed: bool = False
+    again_at: float = math.inf
+    pings_left: int = DEGRADED_PINGS
 
 
 class Prober:
@@ -79,9 +75,7 @@ class Prober:
         if probe is None or (probe.target, probe.nonce) != (sender, nonce):
             return False
         # After a TCP answer several pings share the nonce, so the round-trip time would be ambiguous.
-        if not probe.streamed:
-            note_rtt(self._roster.members[sender], now - probe.sent)
-        over(self._roster.members[sender], self._out)
+        direct_ack(self._roster.members[sender], None if probe.streamed else probe.sent, now, self._out)
         probe.direct, probe.again_at = True, math.inf
         self._succeed(probe)
         return True
@@ -167,7 +161,8 @@ class Prober:
         target = self._roster.ring.target(self._clock.number)
         self._clock.advance(scale, now)
         if target is not None:
-            self._round = Round(self._roster.members[target], self.nonce(), now, scale)
+            incarnation = self._roster.members[target].incarnation
+            self._round = Round(target, incarnation, self.nonce(), now, scale, now + PROBE_TIMEOUT_S * scale)
             self._pings.append((target, self._round.nonce))
         self._retry_failed(now)
 
@@ -219,19 +214,11 @@ class Prober:
             self._pings.append(self._retry[:2])
 
 
-def direct_ack(member: Member, sent: float, now: float, out: Outbox) -> None:
-    """Record that a ping was answered over UDP: update the round-trip time and end any degraded state."""
-    note_rtt(member, now - sent)
-    over(member, out)
-
-
-def note_rtt(member: Member, rtt: float) -> None:
-    """Add one measured round trip to the average."""
-    member.rtt_s = rtt if member.rtt_s is None else member.rtt_s + RTT_GAIN * (rtt - member.rtt_s)
-
-
-def over(member: Member, out: Outbox) -> None:
-    """End the member's degraded state, since UDP works between the two hosts."""
+def direct_ack(member: Member, sent: float | None, now: float, out: Outbox) -> None:
+    """Record that a ping was answered over UDP: end any degraded state, and update the round-trip time."""
+    if sent is not None:
+        rtt = now - sent
+        member.rtt_s = rtt if member.rtt_s is None else member.rtt_s + RTT_GAIN * (rtt - member.rtt_s)
     if member.degraded:
         member.unanswered_since = None
         out.events.append(MemberDegraded(member.id, degraded=False))

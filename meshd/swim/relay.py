@@ -5,7 +5,7 @@ import math
 import msgspec
 
 from meshd.config import PROBE_PERIOD_S
-from meshd.messages import IndirectAck, Message, Nack
+from meshd.messages import Message, Nack
 from meshd.model import HostId
 
 NACK_AFTER_S = 0.2  # the NACK must arrive before the requester's period ends
@@ -37,14 +37,14 @@ class Relays:
         self._by_nonce[nonce] = Relay(accuser, asked_nonce, target, now, now + NACK_AFTER_S)
         self._reckon()
 
-    def ack(self, sender: HostId, nonce: int) -> tuple[Relay, Message] | None:
-        """Process an ack. If it matches a relayed ping, return the relay and the reply for the requester."""
+    def ack(self, sender: HostId, nonce: int) -> Relay | None:
+        """Process an ack. If it matches a relayed ping, return the PingReq that it completes."""
         relay = self._by_nonce.get(nonce)
         if relay is None or relay.target != sender:
             return None
         del self._by_nonce[nonce]
         self._reckon()
-        return relay, IndirectAck(relay.asked_nonce)
+        return relay
 
     def tick(self, now: float) -> list[tuple[HostId, Message]]:
         """Return the NACKs that are due. An ack is still relayed for a period after a NACK."""

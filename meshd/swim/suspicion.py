@@ -6,6 +6,8 @@ host with a poor health score (health.py) waits longer.
 
 import math
 
+import msgspec
+
 from meshd.model import HostId
 
 # How long a suspicion lasts once enough other hosts confirm it. That leaves the suspect two round trips and a
@@ -33,18 +35,15 @@ def timeout(confirmations: int, k: int, min_s: float, max_s: float) -> float:
     return max(min_s, max_s - (max_s - min_s) * share)
 
 
-class Suspicion:
+class Suspicion(msgspec.Struct, eq=False):
     """The suspicion about one member at one incarnation."""
 
-    __slots__ = ("accusers", "incarnation", "scale", "since")
-
-    def __init__(self, incarnation: int, since: float, scale: int) -> None:
-        self.incarnation = incarnation
-        self.since = since  # monotonic seconds; moved later when this host is paused
-        # The factor by which the timeout is stretched: the local health score + 1 when the suspicion began.
-        # It stays fixed, because failing probes of a dead host would otherwise delay its detection.
-        self.scale = scale
-        self.accusers: set[HostId] = set()
+    incarnation: int
+    since: float  # monotonic seconds; moved later when this host is paused
+    # The factor by which the timeout is stretched: the local health score + 1 when the suspicion began. It
+    # stays fixed, because failing probes of a dead host would otherwise delay its detection.
+    scale: int
+    accusers: set[HostId] = set()
 
     def accuse(self, accuser: HostId, k: int) -> bool:
         """Add an accuser. Returns True if it is new and worth forwarding: the first, or one of ``k`` more."""
@@ -53,14 +52,9 @@ class Suspicion:
         self.accusers.add(accuser)
         return len(self.accusers) <= k + 1
 
-    def remaining(self, now: float, k: int) -> float:
-        """Return the seconds until the suspicion expires; negative if it is overdue."""
-        allowed = timeout(len(self.accusers) - 1, k, SUSPICION_MIN_S, SUSPICION_MAX_S) * self.scale
-        return self.since + allowed - now
-
     def deadline(self, k: int) -> float:
         """Return when the suspicion expires, in monotonic seconds."""
-        return self.remaining(0.0, k)
+        return self.since + timeout(len(self.accusers) - 1, k, SUSPICION_MIN_S, SUSPICION_MAX_S) * self.scale
 
 
 class Suspicions:
@@ -69,9 +63,6 @@ class Suspicions:
     def __init__(self) -> None:
         self._by_host: dict[HostId, Suspicion] = {}
         self._first: tuple[int, float] | None = None
-
-    def __contains__(self, host: object) -> bool:
-        return host in self._by_host
 
     def __len__(self) -> int:
         return len(self._by_host)

@@ -5,7 +5,7 @@ extra record fields are preserved (items.py). Any other mismatch rejects the who
 never partly applied.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Annotated, Any
 
 import msgspec
@@ -26,29 +26,10 @@ from meshd.messages import (
 )
 from meshd.model import U64, Item, MemberFacts
 from meshd.wire.errors import WireError
-from meshd.wire.items import (
-    WRITER_MAX_BYTES,
-    body_fields,
-    decode_item,
-    encode_item,
-    is_ip,
-    item_fields,
-    item_from,
-    with_rest,
-)
-from meshd.wire.pack import array, array_header, convert, pack, plain, unpack
-
-__all__ = [
-    "decode_item",
-    "decode_messages",
-    "encode_item",
-    "encode_message",
-    "encode_news",
-    "encode_probe",
-    "is_probe",
-    "join",
-    "joined_size",
-]
+from meshd.wire.items import WRITER_MAX_BYTES, body_fields, is_ip, item_fields, item_from, with_rest
+from meshd.wire.items import decode_item as decode_item
+from meshd.wire.items import encode_item as encode_item
+from meshd.wire.pack import array, convert, pack, plain, unpack
 
 MAX_GRANTS_PER_MESSAGE = 16
 _VERSION_END = 1 << 63
@@ -114,11 +95,6 @@ def is_probe(messages: Sequence[Message]) -> bool:
     return len(messages) == 1 and isinstance(messages[0], MtuProbe)
 
 
-def joined_size(parts: int, size: int) -> int:
-    """Return the size of ``join``'s result for ``parts`` messages that total ``size`` bytes."""
-    return len(array_header(parts)) + size
-
-
 # --- decoding -----------------------------------------------------------------------------------------------
 def decode_messages(data: bytes) -> list[Message]:
     """Decode a datagram's plaintext or a stream's blob. Raises WireError if any part is invalid."""
@@ -133,19 +109,17 @@ def decode_messages(data: bytes) -> list[Message]:
         if shape is not None:
             messages.append(_DECODE.get(shape, _simple)(each, shape))
     if len(data) > _ROOMY_BYTES:
-        _check_sizes(messages)
+        _check_sizes(item for message in messages if isinstance(message, News) for item in message.items)
     return messages
 
 
-def _check_sizes(messages: Sequence[Message]) -> None:
+def _check_sizes(items: Iterable[Item]) -> None:
     """Reject records that are too large for this host to store or forward."""
-    for message in messages:
-        if isinstance(message, News):
-            for item in message.items:
-                try:
-                    encode_item(item)
-                except BadRequest:
-                    raise WireError("bad-item", "too large to be forwarded") from None
+    try:
+        for item in items:
+            encode_item(item)
+    except BadRequest:
+        raise WireError("bad-item", "too large to be forwarded") from None
 
 
 def _simple(raw: tuple[Any, ...], shape: type) -> Message:

@@ -70,9 +70,7 @@ class Handshake:
             raise WireError("version")
         if greeting[1] != (Type.STREAM_ANSWER if self._initiates else Type.STREAM_HELLO):
             raise WireError("type")
-        key = self._keyring.get(int.from_bytes(greeting[2:4], "big"))
-        if key is None:
-            raise WireError("unknown-key")
+        key = self._keyring.key_of(greeting)
         body = open_greeting(key, greeting, self._host + self._session if self._initiates else b"")
         host, session, challenge, more = (body[at : at + ID_BYTES] for at in range(0, len(body), ID_BYTES))
         if host == self._host:

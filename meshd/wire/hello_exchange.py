@@ -109,14 +109,13 @@ class HelloExchange:
     def _hello_came(self, key: RingKey, hello: Hello) -> Greeting:
         if hello.session == self._session:
             raise WireError("own-session")
-        source = source_tags(hello.session)
         # A HELLO with our own id comes from a daemon on a clone of this disk, which checks at start whether
         # the original is running. Answer, so that it finds out.
         if hello.host == self._host:
             raise WireError("own-id", answer=self._ack(key, hello, 0))
         if hello.host in self._sessions.expelled:
             raise WireError("expelled")
-        if self._sessions.is_retired(source):
+        if self._sessions.is_retired(source_tags(hello.session)):
             raise WireError("retired-session")
         known = self._known_incarnation(hello.host)
         # Answer a HELLO with an old incarnation, so that a host whose clock went back can raise it and try
@@ -136,12 +135,11 @@ class HelloExchange:
         asked_at = self._questions.pop(ack.challenge, None)
         if asked_at is None or now - asked_at > CHALLENGE_S:
             raise WireError("not-asked")
-        if ack.host == self._host:
-            return Greeted(ack.host, ack.session, ack.incarnation, ack.known)
-        if ack.incarnation < self._known_incarnation(ack.host):
-            raise WireError("stale")
-        if not self._sessions.learn(ack.host, ack.session):
-            raise WireError("retired-session")
+        if ack.host != self._host:
+            if ack.incarnation < self._known_incarnation(ack.host):
+                raise WireError("stale")
+            if not self._sessions.learn(ack.host, ack.session):
+                raise WireError("retired-session")
         return Greeted(ack.host, ack.session, ack.incarnation, ack.known)
 
     def _who_came(self, nonce: bytes, source: Address, sealed: int) -> Who:
@@ -165,9 +163,7 @@ class HelloExchange:
         """Verify a greeting; return its ring key and its body."""
         if datagram[4:8] != destination:
             raise WireError("not-for-me")
-        key = ring.get(int.from_bytes(datagram[2:4], "big"))
-        if key is None:
-            raise WireError("unknown-key")
+        key = ring.key_of(datagram)
         if not bucket.take(now):
             raise WireError("rate-limited")
         return key, open_greeting(key, datagram, binding)

@@ -12,7 +12,6 @@ No I/O. No error message or repr in this module shows a secret.
 """
 
 import base64
-import binascii
 from collections.abc import Iterable
 
 import msgspec
@@ -22,6 +21,7 @@ from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 from meshd.errors import ConfigError
 from meshd.model import HostId, SessionId
 from meshd.text import plain
+from meshd.wire.errors import WireError
 
 RING_KEYS_MAX = 16  # the most keys in a keyring, to keep lookups short; a key rotation needs 3
 
@@ -57,6 +57,12 @@ class Keyring(msgspec.Struct, frozen=True):
     def get(self, key_id: int) -> RingKey | None:
         """Return the key with this id."""
         return next((key for key in self.keys if key.id == key_id), None)
+
+    def key_of(self, sealed: bytes) -> RingKey:
+        """Return the key that the header of a datagram or greeting names. Raises WireError."""
+        if (key := self.get(int.from_bytes(sealed[2:4], "big"))) is None:
+            raise WireError("unknown-key")
+        return key
 
 
 def parse_keyring(text: str, source: str) -> Keyring:
@@ -95,7 +101,7 @@ def _parse_line(words: str, where: str) -> RingKey:
         raise ConfigError(f"{where}: the key id is not {KEY_ID_DIGITS} hexadecimal digits")
     try:
         secret = base64.b64decode(encoded, validate=True)
-    except (binascii.Error, ValueError):
+    except ValueError:
         raise ConfigError(f"{where}: the text after the key id is not base64") from None
     if len(secret) != SECRET_BYTES:
         raise ConfigError(f"{where}: the key has {len(secret)} bytes; it must have {SECRET_BYTES}")

@@ -31,12 +31,9 @@ def array(parts: Sequence[bytes]) -> bytes:
     """Build an array from encoded elements. Raises ValueError above ARRAY_MAX, which receivers reject."""
     if len(parts) > ARRAY_MAX:
         raise ValueError(f"{len(parts)} elements; at most {ARRAY_MAX} fit in an array")
-    return array_header(len(parts)) + b"".join(parts)
-
-
-def array_header(length: int) -> bytes:
-    """Return msgpack's array header: fixarray below 16, otherwise array 16."""
-    return bytes((0x90 | length,)) if length < 16 else b"\xdc" + length.to_bytes(2, "big")
+    # msgpack's header is "fixarray" below 16 elements, and otherwise "array 16".
+    header = bytes((0x90 | len(parts),)) if len(parts) < 16 else b"\xdc" + len(parts).to_bytes(2, "big")
+    return header + b"".join(parts)
 
 
 def unpack(data: bytes) -> Any:

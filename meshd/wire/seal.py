@@ -27,7 +27,7 @@ from meshd.wire.header import (
     source_tags,
 )
 from meshd.wire.hello_exchange import HelloExchange
-from meshd.wire.keys import Keyring, RingKey, data_key
+from meshd.wire.keys import Keyring, data_key
 from meshd.wire.opened import Data, Opened
 from meshd.wire.sessions import Peer, Sessions
 
@@ -64,16 +64,6 @@ class Sealer:
         self.renew(session)
 
     @property
-    def tag(self) -> bytes:
-        """The 4-byte destination tag of datagrams to this host (filter.py)."""
-        return self._tag
-
-    @property
-    def session(self) -> SessionId:
-        """This host's session."""
-        return self._session
-
-    @property
     def keyring(self) -> Keyring:
         """The keyring. All its keys are accepted, and the primary one is used for sending."""
         return self._keyring
@@ -84,14 +74,14 @@ class Sealer:
         self._keyring = keyring
         self._aeads.clear()  # do not keep ciphers for keys that left the ring
         self._prefix = PREFIX.pack(VERSION, Type.DATA, keyring.primary.id)
-        self._own = AESGCM(data_key(keyring.primary, self._session, self._host))
+        self._own = AESGCM(data_key(keyring.primary, self.session, self._host))
 
     # --- sessions ---------------------------------------------------------------------------------------
     def renew(self, session: SessionId) -> None:
         """Switch to a new session. The peers' replay windows are kept."""
-        self._session = session
+        self.session = session
         self._source = source_tags(session)
-        self._tag = self._source[:TAG_SIZE]
+        self.tag = self._source[:TAG_SIZE]  # the destination tag of datagrams to this host (filter.py)
         self._binding = self._host + session
         self._counter = 0
         self._greeter = HelloExchange(self._host, session, self._sessions, *self._greeting)
@@ -103,10 +93,6 @@ class Sealer:
         The previous session is never accepted again. Returns whether ``session`` is now current.
         """
         return self._sessions.learn(host, session)
-
-    def forget(self, host: HostId) -> None:
-        """Stop exchanging datagrams with ``host`` until it has a new session."""
-        self._sessions.forget(host)
 
     def expel(self, host: HostId) -> None:
         """Permanently stop exchanging datagrams and greetings with ``host``."""
@@ -169,7 +155,7 @@ class Sealer:
             raise WireError("long")
         if datagram[1] != _DATA:
             return self._greeter.open(self._keyring, datagram, source, now, self._counter)
-        if datagram[4:8] != self._tag:
+        if datagram[4:8] != self.tag:
             raise WireError("not-for-me")
         peer = self._sessions.find(datagram[SOURCE])
         if peer is None:
@@ -179,7 +165,7 @@ class Sealer:
             raise WireError("replayed")
         if counter >= SESSION_PACKETS_MAX:
             raise WireError("counter")
-        aead = self._aead(datagram[2:4], peer)
+        aead = self._aead(datagram, peer)
         header = datagram[:HEADER_BYTES]
         try:
             plaintext = aead.decrypt(header[NONCE], datagram[HEADER_BYTES:], header + self._binding)
@@ -192,27 +178,20 @@ class Sealer:
         first = not self._sessions.is_current(peer) and self._sessions.learn(peer.host, peer.session)
         return Data(peer.host, plaintext, first)
 
-    def _aead(self, key_id: bytes, peer: Peer) -> AESGCM:
-        """Return the cipher for ``peer``'s datagrams under this ring key."""
-        aead = self._aeads.get((key_id, peer))
-        if aead is None:
-            aead = AESGCM(data_key(self._key(key_id), peer.session, peer.host))
-            self._aeads[key_id, peer] = aead
+    def _aead(self, datagram: bytes, peer: Peer) -> AESGCM:
+        """Return the cipher for ``peer``'s datagrams under this datagram's ring key."""
+        pair = datagram[2:4], peer
+        if pair in self._aeads:
+            self._aeads.move_to_end(pair)
+        else:
+            self._aeads[pair] = AESGCM(data_key(self._keyring.key_of(datagram), peer.session, peer.host))
             if len(self._aeads) > KEYS_CACHED:
                 self._aeads.popitem(last=False)
-        else:
-            self._aeads.move_to_end((key_id, peer))
-        return aead
-
-    def _key(self, key_id: bytes) -> RingKey:
-        key = self._keyring.get(int.from_bytes(key_id, "big"))
-        if key is None:
-            raise WireError("unknown-key")
-        return key
+        return self._aeads[pair]
 
     def _stranger(self, datagram: bytes, now: float) -> WireError:
         """Build the error for a datagram from an unknown session, with a WHO for its sender."""
-        key = self._key(datagram[2:4])
+        key = self._keyring.key_of(datagram)
         if self._sessions.is_retired(datagram[SOURCE]):
             return WireError("retired-session")
         return WireError("unknown-session", answer=self._greeter.who(key, datagram, now))

@@ -19,7 +19,7 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from meshd.config import STREAM_BLOB_MAX_BYTES, STREAM_RECORD_BYTES, TAG_BYTES
 from meshd.model import HostId, SessionId
 from meshd.wire.errors import WireError
-from meshd.wire.handshake import GREETING_BYTES, Handshake, HandshakeResult, Refuses
+from meshd.wire.handshake import GREETING_BYTES, Handshake, Refuses
 from meshd.wire.header import NONCE_BYTES
 from meshd.wire.keys import Keyring
 
@@ -72,7 +72,7 @@ class Channel:
         self._out = bytearray(first)
         self._blob = bytearray()  # parts of the blob that is coming in
         self._waiting: list[bytes] = []  # records to be sent once ``established``
-        self._agreed: HandshakeResult | None = None
+        self._peer: HostId | None = None
         self._sends: _Direction | None = None
         self._receives: _Direction | None = None
         self._finished = False
@@ -111,7 +111,7 @@ class Channel:
     @property
     def peer(self) -> HostId | None:
         """The host at the other end; None until ``established``."""
-        return self._agreed.peer if self._agreed is not None and self.established else None
+        return self._peer if self.established else None
 
     # --- sending ----------------------------------------------------------------------------------------
     def send(self, plaintext: bytes) -> None:
@@ -171,8 +171,9 @@ class Channel:
             raise WireError("early-data")
         if len(self._in) < GREETING_BYTES:
             return
-        self._agreed = agreed = self._handshake.read(bytes(self._in))
+        agreed = self._handshake.read(bytes(self._in))
         self._in.clear()
+        self._peer = agreed.peer
         self._sends, self._receives = _Direction(agreed.send), _Direction(agreed.receive)
         self._out += agreed.reply
         if not agreed.reply:  # we are the initiator, and the responder has echoed our challenge
@@ -199,8 +200,7 @@ class Channel:
             at = end
             if not self.established and self._sends is not None:
                 self._establish(self._sends)
-            blob = self._take(record[0], record[1:])
-            if blob is not None:
+            if (blob := self._take(record[0], record[1:])) is not None:
                 blobs.append(blob)
         del self._in[:at]
         return blobs

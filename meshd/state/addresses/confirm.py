@@ -8,6 +8,7 @@ that has seen another grant for the same space does not answer.
 This module does not send the requests itself.
 """
 
+import math
 from collections.abc import Collection, Iterable
 
 from meshd.config import HOLD_IDS_MAX, HOLD_RETRY_S
@@ -97,10 +98,9 @@ class Confirming:
             if not self._book.held(key):
                 continue  # an earlier grant of this block has not arrived, so the confirmers are unknown
             for confirmer in self.missing(key, excused):
-                asked = self._asked.get((key, confirmer))
-                again = asked is None or now - asked >= HOLD_RETRY_S
-                keys = found.setdefault(confirmer, []) if confirmer in alive and again else None
-                if keys is not None and len(keys) < HOLD_IDS_MAX:
-                    keys.append(key)
-                    self._asked[key, confirmer] = now
+                if confirmer in alive and now - self._asked.get((key, confirmer), -math.inf) >= HOLD_RETRY_S:
+                    keys = found.setdefault(confirmer, [])
+                    if len(keys) < HOLD_IDS_MAX:
+                        keys.append(key)
+                        self._asked[key, confirmer] = now
         return found

@@ -13,7 +13,6 @@ grants have overlapping subnets, both spaces are quarantined completely.
 """
 
 import bisect
-import enum
 import hashlib
 import itertools
 from collections.abc import Iterator
@@ -51,12 +50,6 @@ class Quarantine(msgspec.Struct, frozen=True):
     donor: HostId
     grants: tuple[GrantId, GrantId]  # lower id first
     holders: tuple[HostId, HostId]  # the owners of the two grants
-
-
-class _Standing(enum.Enum):
-    WAITING = enum.auto()  # an earlier grant that this one derives from has not arrived yet
-    HELD = enum.auto()
-    INVALID = enum.auto()
 
 
 def grant_id(grant: Grant) -> GrantId:
@@ -108,7 +101,6 @@ class _AddressSpace:
 
     def hold(self, key: GrantId, grant: Grant) -> None:
         """Assign a grant's indices to it. Callers apply a grant only after its parent grant."""
-
         root = grant.parent == NO_PARENT or bool(grant.opens)
         of = NO_PARENT if root else grant.parent
 
@@ -161,7 +153,8 @@ class GrantBook:
     def __init__(self) -> None:
         self._grants: dict[GrantId, Grant] = {}
         self._children: dict[GrantId, list[GrantId]] = {}
-        self._standing: dict[GrantId, _Standing] = {}
+        # The grants in force. A grant that is neither here nor in ``invalid`` waits for an earlier one.
+        self._held: set[GrantId] = set()
         self._grounds: dict[NetworkId, _AddressSpace] = {}
         self._nothing = _AddressSpace()  # stands in for a network without grants; never modified
         self.invalid: dict[GrantId, str] = {}
@@ -188,7 +181,6 @@ class GrantBook:
         if grant_id(grant) != item.id:
             return False
         self._grants[item.id] = grant
-        self._standing[item.id] = _Standing.WAITING
         self._children.setdefault(grant.parent, []).append(item.id)
         self._settle(item.id)
         return True
@@ -199,7 +191,7 @@ class GrantBook:
         Grants that passed on parts of the removed grant's block no longer have any effect.
         """
         grants, self._grants = self._grants, {}
-        for decided in (self._children, self._standing, self._grounds, self.invalid):
+        for decided in (self._children, self._held, self._grounds, self.invalid):
             decided.clear()
         for other, grant in grants.items():
             if other != key:
@@ -215,10 +207,9 @@ class GrantBook:
             if why is None:
                 continue
             if why:
-                self._standing[key] = _Standing.INVALID
                 self.invalid[key] = why
             else:
-                self._standing[key] = _Standing.HELD
+                self._held.add(key)
                 self._hold(key, grant)
             undecided.extend(self._children.get(key, ()))
 
@@ -246,23 +237,20 @@ class GrantBook:
         if grant.parent == NO_PARENT:
             sound = grant.donor == grant.owner and grant.start == 0 and not grant.opens
             return "" if sound else "root grant not written by the network's creator"
-        parent = self._grants.get(grant.parent)
-        if parent is None or self._standing[grant.parent] is _Standing.WAITING:
-            return None
-        if self._standing[grant.parent] is _Standing.INVALID:
+        if grant.parent in self.invalid:
             return "its parent is invalid"
+        if grant.parent not in self._held:
+            return None
+        parent = self._grants[grant.parent]
         if grant.network != parent.network:
             return "its parent belongs to another network"
         if grant.opens:
-            return added_subnets.fault(
-                grant, parent, of_root=bool(parent.opens) or parent.parent == NO_PARENT
-            )
-        faults = (
-            (grant.donor != parent.owner, "its donor does not own the parent"),
-            (grant.start < parent.start, "outside its parent"),
-            (grant.start + grant.size > parent.start + parent.size, "outside its parent"),
-        )
-        return next((why for wrong, why in faults if wrong), "")
+            of_root = bool(parent.opens) or parent.parent == NO_PARENT
+            return added_subnets.fault(grant, parent, of_root=of_root)
+        if grant.donor != parent.owner:
+            return "its donor does not own the parent"
+        inside = parent.start <= grant.start and grant.start + grant.size <= parent.start + parent.size
+        return "" if inside else "outside its parent"
 
     def grant(self, key: GrantId) -> Grant | None:
         """Return a grant by its id, even if it is invalid or its parent grant has not arrived."""
@@ -274,7 +262,7 @@ class GrantBook:
 
     def held(self, key: GrantId) -> bool:
         """Return whether a grant is in force: it is valid, and all grants that it derives from are known."""
-        return self._standing.get(key) is _Standing.HELD
+        return key in self._held
 
     def sound(self, key: GrantId) -> bool:
         """Return whether a grant is in force and none of its space is quarantined."""
@@ -286,8 +274,7 @@ class GrantBook:
 
     def chain(self, key: GrantId) -> tuple[HostId, ...]:
         """Return the successive owners of a grant's block, creator first, or () if it is not in force."""
-        grant = self._grants.get(key)
-        return self._grounds[grant.network].chain[key] if grant is not None and self.held(key) else ()
+        return self._grounds[self._grants[key].network].chain[key] if self.held(key) else ()
 
     def confirmers(self, key: GrantId) -> frozenset[HostId]:
         """Return the hosts that must have a grant on disk before its owner may use it.

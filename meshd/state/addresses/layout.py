@@ -16,7 +16,7 @@ from collections.abc import Mapping, Sequence
 import msgspec
 
 from meshd.errors import BadRequest
-from meshd.model import Item, Network, Subnet
+from meshd.model import Item, Network
 from meshd.state.networks.vips import vips_of
 
 V6_INDEX_BITS = 16  # an IPv6-only network allocates from only 2**16 addresses of its /64
@@ -108,20 +108,13 @@ class IndexSpace(msgspec.Struct, frozen=True):
         """The subnets as plain prefixes."""
         return tuple(subnet.prefix for subnet in self.subnets)
 
-    def _addresses(self, index: int) -> tuple[Ip, ...]:
-        return tuple(subnet.address(index) for subnet in self.subnets)
-
     def ips(self, index: int) -> tuple[bytes, ...]:
         """Return the packed addresses of an index, IPv4 first."""
-        return tuple(address.packed for address in self._addresses(index))
-
-    def texts(self, index: int) -> tuple[str, ...]:
-        """Return the addresses of an index with their prefix length, IPv4 first: ``10.1.0.2/20``."""
-        return tuple(f"{subnet.address(index)}/{subnet.prefix.prefixlen}" for subnet in self.subnets)
+        return tuple(subnet.address(index).packed for subnet in self.subnets)
 
     def text(self, index: int) -> str:
         """Return an index's address for display: the IPv4 one, if it has both."""
-        return str(self._addresses(index)[0])
+        return str(self.subnets[0].address(index))
 
     def block_text(self, start: int, size: int) -> str:
         """Return an aligned block as a prefix of the first family. ``size`` must be a power of two."""
@@ -198,7 +191,7 @@ class Layout(msgspec.Struct, frozen=True):
         Raises BadRequest if it has no subnet, a subnet is not in CIDR notation, two subnets share indices, or
         the automatic range is empty.
         """
-        subnets = tuple(PlacedSubnet(_prefix(subnet), subnet.start) for subnet in network.subnets)
+        subnets = tuple(PlacedSubnet(_prefix(subnet.cidr), subnet.start) for subnet in network.subnets)
         if not subnets:
             raise BadRequest(f"network {network.name} has no subnet")
         kept, spaces = _kept(network), _spaces(network, subnets)
@@ -287,9 +280,8 @@ class Layout(msgspec.Struct, frozen=True):
 
     def length_of(self, ip: bytes) -> int:
         """Return the prefix length of the subnet that contains a packed address, else 32 or 128."""
-        length = self.lengths.get(len(ip))
-        if length is not None:
-            return length
+        if len(ip) in self.lengths:
+            return self.lengths[len(ip)]
         address = ipaddress.ip_address(ip)
         return next((s.prefix.prefixlen for s in self.subnets if address in s.prefix), len(ip) * 8)
 
@@ -324,11 +316,11 @@ def _lengths(subnets: Sequence[PlacedSubnet]) -> dict[int, int]:
     return {size: min(lengths) for size, lengths in found.items() if len(lengths) == 1}
 
 
-def _prefix(subnet: Subnet) -> Prefix:
+def _prefix(cidr: str) -> Prefix:
     try:
-        return ipaddress.ip_network(subnet.cidr)
+        return ipaddress.ip_network(cidr)
     except ValueError as error:
-        raise BadRequest(f"subnet {subnet.cidr!r}: {error}") from None
+        raise BadRequest(f"subnet {cidr!r}: {error}") from None
 
 
 def _spaces(network: Network, subnets: Sequence[PlacedSubnet]) -> list[tuple[PlacedSubnet, ...]]:
@@ -369,16 +361,14 @@ def _spaces(network: Network, subnets: Sequence[PlacedSubnet]) -> list[tuple[Pla
 
 def _turned(network: Network, spaces: Sequence[tuple[PlacedSubnet, ...]]) -> dict[PlacedSubnet, PlacedSubnet]:
     """Renumber IPv6 subnets so that each ``--ip-range`` starts at the same index as the IPv4 range."""
-    four = msgspec.structs.replace(
-        network, ip_range=tuple(text for text in network.ip_range if ":" not in text)
-    )
+    four = [text for text in network.ip_range if ":" not in text]
     turned: dict[PlacedSubnet, PlacedSubnet] = {}
     for text in network.ip_range:
-        inner = _prefix(Subnet(text, ""))
+        inner = _prefix(text)
         for of in spaces:
             index = of[-1].index(inner.network_address) if inner.version == 6 else None
             if index is not None and of[-1] not in turned:
-                first = _auto(four, of, of[0].start, _size(of))[0]
+                first = _auto(four, of)[0]
                 turn = (index - first) % of[-1].prefix.num_addresses
                 turned[of[-1]] = msgspec.structs.replace(of[-1], turn=turn)
     return turned
@@ -403,9 +393,9 @@ def _space(
     start, size = of[0].start, _size(of)
     why = _reservations(subnets, kept, of, start, size)
     reserved = tuple(sorted(why))
-    auto = _auto(network, of, start, size)
+    reasons = tuple(why[index] for index in reserved)
     return IndexSpace(
-        network_id, network.name, of, start, size, reserved, tuple(why[index] for index in reserved), auto
+        network_id, network.name, of, start, size, reserved, reasons, _auto(network.ip_range, of)
     )
 
 
@@ -438,11 +428,12 @@ def _reservations(
     return why
 
 
-def _auto(network: Network, of: Sequence[PlacedSubnet], start: int, size: int) -> tuple[int, int]:
+def _auto(ip_range: Sequence[str], of: Sequence[PlacedSubnet]) -> tuple[int, int]:
     """Return the indices in every ``--ip-range``. Prefixes nest or are disjoint, so they form one range."""
-    low, high = start, start + size
-    for text in network.ip_range:
-        inner = _prefix(Subnet(text, ""))
+    start = of[0].start
+    low, high = start, start + _size(of)
+    for text in ip_range:
+        inner = _prefix(text)
         for subnet in of:
             at = subnet.index(inner.network_address)
             if at is not None:

@@ -5,7 +5,7 @@ released before this daemon started counts as released when its record is loaded
 """
 
 from bisect import bisect_left, insort
-from collections.abc import Sequence
+from collections import defaultdict
 
 from meshd.config import COOLDOWN_S
 from meshd.model import Endpoint, EndpointId, Item, Kind, NetworkId, Released
@@ -33,11 +33,8 @@ class NetworkUse:
         self._new: list[int] = []
 
     @property
-    def used(self) -> Sequence[int]:
+    def used(self) -> list[int]:
         """The indices in use, sorted. The caller must not modify the result."""
-        return self._sorted()
-
-    def _sorted(self) -> list[int]:
         if len(self._new) <= INSERTS_SINGLE_MAX:
             for index in self._new:
                 insort(self._used, index)
@@ -64,7 +61,7 @@ class NetworkUse:
             self.holders[index] = left
             return False
         del self.holders[index]
-        used = self._sorted()
+        used = self.used
         del used[bisect_left(used, index)]
         return True
 
@@ -86,7 +83,7 @@ class Usage:
     """The usage of all networks' indices."""
 
     def __init__(self) -> None:
-        self._networks: dict[NetworkId, NetworkUse] = {}
+        self._networks: defaultdict[NetworkId, NetworkUse] = defaultdict(NetworkUse)
         self._where: dict[EndpointId, tuple[Place, ...]] = {}
         self._left: dict[EndpointId, Released] = {}  # the tombstones of released endpoints
         self._nothing = NetworkUse()
@@ -109,7 +106,7 @@ class Usage:
             self._move(item.id, (), now)
             self._left[item.id] = body
             network, index = filed(body.network, body.index)
-            use = self._networks.setdefault(network, NetworkUse())
+            use = self._networks[network]
             use.former[index] = (*use.former.get(index, ()), item.id)
             if index not in use.holders:
                 use.released[index] = now
@@ -154,8 +151,7 @@ class Usage:
 
     def unreserve(self, endpoint: EndpointId) -> None:
         """Undo ``reserve``. The indices were never announced, so they can be reused at once."""
-        for network, index in self._where.pop(endpoint, ()):
-            self._networks[network].drop(index, endpoint)
+        self.restore(endpoint, ())
 
     def places(self, endpoint: EndpointId) -> tuple[Place, ...]:
         """Return the indices that an endpoint uses or has reserved."""
@@ -174,20 +170,18 @@ class Usage:
         return any(place[0] == network for place in self._where.get(endpoint, ()))
 
     def rest(self, network: NetworkId, index: int, now: float) -> None:
-        """Start the reuse delay of an index that no endpoint released, such as a deleted service's."""
-        self._networks.setdefault(network, NetworkUse()).released[index] = now
+        """Start the reuse delay of an index, also of one that no endpoint had, such as a service's."""
+        self._networks[network].released[index] = now
 
     def _move(self, endpoint: EndpointId, to: tuple[Place, ...], now: float) -> None:
         was = self._where.get(endpoint, ())
         if was == to:
             return
         for network, index in was:
-            if (network, index) not in to:
-                use = self._networks[network]
-                if use.drop(index, endpoint):
-                    use.released[index] = now
+            if (network, index) not in to and self._networks[network].drop(index, endpoint):
+                self.rest(network, index, now)
         for network, index in to:
-            self._networks.setdefault(network, NetworkUse()).take(index, endpoint)
+            self._networks[network].take(index, endpoint)
         if to:
             self._where[endpoint] = to
         else:

@@ -50,26 +50,21 @@ class Claims(IndexedDict[NetworkId, Network]):
 
     def _list(self, key: NetworkId, value: Network) -> None:
         super()._list(key, value)
-        for taken in _prefixes(value):
-            for prefixes in self._filing(value):
-                prefixes.add(taken)
+        for prefixes, taken in self._filing(value):
+            prefixes.add(taken)
 
     def _unlist(self, key: NetworkId, value: Network) -> None:
         super()._unlist(key, value)
-        for taken in _prefixes(value):
-            for prefixes in self._filing(value):
-                prefixes.remove(taken)
+        for prefixes, taken in self._filing(value):
+            prefixes.remove(taken)
 
     def _labels(self, value: Network) -> list[Hashable]:
         return [("name", value.name), ("vni", value.vni), ("parent", parent_of(value))]
 
-    def _filing(self, network: Network) -> list[Prefixes]:
+    def _filing(self, network: Network) -> Iterator[tuple[Prefixes, UsedPrefix]]:
+        """Yield each of a network's subnets with each set that it belongs in."""
         lan = own_lan(network.driver, parent_of(network), host_access=network.host_access)
-        return [self._routed] if lan is None else [self._on_lans, self._on_lan.setdefault(lan, Prefixes())]
-
-
-def _prefixes(network: Network) -> Iterator[UsedPrefix]:
-    for subnet in network.subnets:
-        taken = prefix_taken(subnet.cidr, f"network {network.name} ({subnet.cidr})")
-        if taken is not None:
-            yield taken
+        sets = [self._routed] if lan is None else [self._on_lans, self._on_lan.setdefault(lan, Prefixes())]
+        for subnet in network.subnets:
+            if taken := prefix_taken(subnet.cidr, f"network {network.name} ({subnet.cidr})"):
+                yield from ((prefixes, taken) for prefixes in sets)

@@ -52,7 +52,7 @@ def read(wanted: CreateArguments) -> NetworkRequest:
     if unknown:
         raise BadRequest(
             f"option {unknown[0][:80]} is not a meshd option",
-            f"known: network, {', '.join(key for key in (*OWN_KEYS, *OPTIONS))}",
+            f"known: network, {', '.join((*OWN_KEYS, *OPTIONS))}",
         )
     driver = options.pop("driver", "overlay")
     parent, mode = options.pop("parent", None), options.pop("mode", None)

@@ -87,15 +87,13 @@ def plan_mtu(
     mtu = room if wanted is None else wanted
     if driver == "overlay" and mtu > room:
         raise BadRequest(f"mtu {wanted} does not fit: {why}", f"the maximum is {room}; omit --mtu to use it")
+    omit = "omit --mtu to use the largest MTU that the underlay supports"
     if mtu > MTU_MAX:
-        raise BadRequest(
-            f"mtu {mtu} is above {MTU_MAX}", "omit --mtu to use the largest MTU that the underlay supports"
-        )
+        raise BadRequest(f"mtu {mtu} is above {MTU_MAX}", omit)
     if mtu < least:
-        what = f"mtu {mtu} is too small: {needs}"
-        if room < least:
-            raise BadRequest(what, f"use --mtu {least} or more")
-        raise BadRequest(what, "omit --mtu to use the largest MTU that the underlay supports")
+        raise BadRequest(
+            f"mtu {mtu} is too small: {needs}", f"use --mtu {least} or more" if room < least else omit
+        )
     return mtu
 
 
@@ -103,9 +101,5 @@ def _widened(driver: str, lacking: int, *, ipv6: bool) -> str:
     wider = f"raise the underlay's MTU by {lacking} or more"
     if not ipv6:
         return wider
-    if driver == "overlay":
-        return f"create the network without IPv6 (neither --ipv6 nor an IPv6 subnet), or {wider}"
-    return (
-        "create the network without IPv6 (neither --ipv6 nor an IPv6 subnet), or with --mtu "
-        f"{config.MTU_MIN_V6}, or {wider}"
-    )
+    larger = "" if driver == "overlay" else f", or with --mtu {config.MTU_MIN_V6}"
+    return f"create the network without IPv6 (neither --ipv6 nor an IPv6 subnet){larger}, or {wider}"

@@ -114,10 +114,8 @@ def plan_options(
     if not subnets:
         raise BadRequest(
             f"{article(driver)} network needs the LAN's own subnet",
-            (
-                "pass --subnet, with --gateway for the LAN's router and --ip-range for addresses that "
-                "nothing else on the LAN assigns"
-            ),
+            "pass --subnet, with --gateway for the LAN's router and --ip-range for addresses that nothing "
+            "else on the LAN assigns",
         )
     mode = mode or MODES[driver][0]
     if parent is not None:

@@ -25,8 +25,7 @@ class Prefixes:
     """A set of used prefixes of both families. A prefix may have several users."""
 
     def __init__(self, taken: Iterable[UsedPrefix] = ()) -> None:
-        self._users: dict[Prefix, list[UsedPrefix]] = {}
-        self._at: dict[tuple[int, int, int], Prefix] = {}  # keyed by IP version, first address and length
+        self._users: dict[tuple[int, int, int], list[UsedPrefix]] = {}  # by IP version, first address, length
         # Per IP version, each prefix's first address and length, sorted.
         self._first: dict[int, list[tuple[int, int]]] = {4: [], 6: []}
         self._lengths: dict[int, Counter[int]] = {4: Counter(), 6: Counter()}
@@ -38,30 +37,22 @@ class Prefixes:
 
     def add(self, taken: UsedPrefix) -> None:
         """Mark a prefix as used."""
-        prefix = taken.prefix
-        users = self._users.setdefault(prefix, [])
+        version, first, length = key = _key(taken.prefix)
+        users = self._users.setdefault(key, [])
         users.append(taken)
         if len(users) == 1:
-            first, length = int(prefix.network_address), prefix.prefixlen
-            self._at[prefix.version, first, length] = prefix
-            insort(self._first[prefix.version], (first, length))
-            self._lengths[prefix.version][length] += 1
-            _cover(self._stretches[prefix.version], first, first + prefix.num_addresses)
+            insort(self._first[version], (first, length))
+            self._lengths[version][length] += 1
+            _cover(self._stretches[version], first, first + taken.prefix.num_addresses)
 
     def remove(self, taken: UsedPrefix) -> None:
         """Undo ``add``."""
-        prefix = taken.prefix
-        users = self._users[prefix]
-        users.remove(taken)
-        if not users:
-            first, length = int(prefix.network_address), prefix.prefixlen
-            del self._users[prefix], self._at[prefix.version, first, length]
-            firsts, lengths = self._first[prefix.version], self._lengths[prefix.version]
-            del firsts[bisect_left(firsts, (first, length))]
-            lengths[length] -= 1
-            if not lengths[length]:
-                del lengths[length]
-            self._removed.add(prefix.version)
+        version, first, length = key = _key(taken.prefix)
+        self._users[key].remove(taken)
+        if not self._users[key]:
+            del self._users[key], self._first[version][bisect_left(self._first[version], (first, length))]
+            self._lengths[version] -= Counter([length])
+            self._removed.add(version)
 
     def meeting(self, prefix: Prefix) -> UsedPrefix | None:
         """Return a used prefix that overlaps ``prefix``: the largest around it, or the first inside it."""
@@ -69,13 +60,12 @@ class Prefixes:
         for length in sorted(self._lengths[version]):
             if length > prefix.prefixlen:
                 break
-            around = self._at.get((version, first >> (bits - length) << (bits - length), length))
-            if around is not None:
-                return self._users[around][0]
+            if around := self._users.get((version, first >> (bits - length) << (bits - length), length)):
+                return around[0]
         firsts = self._first[version]
         at = bisect_left(firsts, (first, 0))
         if at < len(firsts) and firsts[at][0] < first + prefix.num_addresses:
-            return self._users[self._at[version, *firsts[at]]][0]
+            return self._users[version, *firsts[at]][0]
         return None
 
     def free_from(self, taken: UsedPrefix) -> int:
@@ -89,6 +79,10 @@ class Prefixes:
                 _cover(self._stretches[version], start, start + size)
         stretches = self._stretches[version]
         return stretches[bisect_right(stretches, first, key=lambda stretch: stretch[0]) - 1][1]
+
+
+def _key(prefix: Prefix) -> tuple[int, int, int]:
+    return prefix.version, int(prefix.network_address), prefix.prefixlen
 
 
 def _cover(stretches: list[tuple[int, int]], start: int, end: int) -> None:

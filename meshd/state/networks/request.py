@@ -160,19 +160,13 @@ def plan_network(
     routed.check(request.options, request.subnets, internal=request.internal)
     prefixes = _prefixes(request, network_id, creator, networks, hosts, pools, secret, routes)
     ipv6 = any(prefix.version == 6 for prefix in prefixes)
+    tunnel = encrypted.OPTION in options
     network = Network(
         name=request.name,
         driver=request.driver,
         subnets=(),
         vni=plan_vni(network_id, request.vni, networks, vnis) if request.driver == "overlay" else 0,
-        mtu=plan_mtu(
-            request.driver,
-            request.mtu,
-            ipv6=ipv6,
-            creator=creator,
-            hosts=hosts,
-            encrypted=encrypted.OPTION in options,
-        ),
+        mtu=plan_mtu(request.driver, request.mtu, ipv6=ipv6, creator=creator, hosts=hosts, encrypted=tunnel),
         internal=request.internal,
         creator=creator,
         created_ms=created_ms,
@@ -214,9 +208,8 @@ def _prefixes(
     on its own host.
     """
     prefixes = parse_subnets(request.subnets)
-    on_the_lan = request.driver in LAN_DRIVERS
     concerned = _concerned(request.driver, request.options, prefixes, creator, hosts)
-    if on_the_lan:
+    if request.driver in LAN_DRIVERS:
         lan = own_lan(request.driver, request.parent, host_access=request.host_access)
         check_free(prefixes, taken_prefixes(networks, concerned, lan=lan), ONE_LAN)
     else:
@@ -350,24 +343,20 @@ def _check_name(name: str, networks: Claims, *, builtin: bool) -> None:
 
 def _check_options(options: Mapping[str, str], driver: str) -> None:
     """Refuse unknown options and values, instead of ignoring them."""
+    known = {key: of.values for key, of in OPTIONS.items() if not of.drivers or driver in of.drivers}
     for key, value in options.items():
-        known = OPTIONS.get(key)
-        if known is not None and (not known.drivers or driver in known.drivers):
-            if known.values and value not in known.values:
-                raise BadRequest(
-                    f"option {key} cannot be {value[:QUOTED_MAX_CHARS]!r}", f"{' or '.join(known.values)}"
-                )
-            if key == allowed.OPTION:
-                allowed.parse(value)
-            if key == routed.OPTION:
-                routed.parse(value)
-            continue
-        raise BadRequest(
-            f"unknown option {key[:QUOTED_MAX_CHARS]!r} of {article(driver)} network",
-            "known: "
-            f"{', '.join(key for key, of in OPTIONS.items() if not of.drivers or driver in of.drivers)}; "
-            "--mtu, --vni, --internal, --parent and --mode are separate flags",
-        )
+        if key not in known:
+            raise BadRequest(
+                f"unknown option {key[:QUOTED_MAX_CHARS]!r} of {article(driver)} network",
+                f"known: {', '.join(known)}; --mtu, --vni, --internal, --parent and --mode are separate "
+                "flags",
+            )
+        if known[key] and value not in known[key]:
+            raise BadRequest(f"option {key} cannot be {value[:QUOTED_MAX_CHARS]!r}", " or ".join(known[key]))
+        if key == allowed.OPTION:
+            allowed.parse(value)
+        if key == routed.OPTION:
+            routed.parse(value)
 
 
 def check_labels(labels: Mapping[str, str]) -> None:

@@ -101,8 +101,7 @@ def check_free(
 ) -> None:
     """Raise Conflict, with ``hint``, if a subnet overlaps a network or a route."""
     for prefix in prefixes:
-        found = meeting(prefix, taken)
-        if found is not None:
+        if (found := meeting(prefix, taken)) is not None:
             raise Conflict(f"subnet {prefix} overlaps {found.what}", hint)
 
 
@@ -177,23 +176,19 @@ def _place(prefixes: Sequence[Prefix]) -> list[PlacedSubnet]:
             last = next(of for of in reversed(placed) if of.prefix.version == 6)
             if last.end < end:
                 bits = (end - last.start - 1).bit_length()
+                sharing = four[len(six) - 1 :]  # the IPv4 subnets that are paired with the last IPv6 subnet
+                named = " and ".join(map(str, sharing)) if first in sharing else first
                 raise BadRequest(
-                    f"subnet {last.prefix} has fewer addresses than "
-                    f"{_told(four[len(six) - 1 :], number, first)}",
+                    f"subnet {last.prefix} has fewer addresses than {named}",
                     f"use a /{128 - bits} or a larger one, such as a /64",
                 )
     return sorted(placed, key=lambda of: of.prefix.version)
 
 
-def _told(shared: Sequence[Prefix], number: int, first: Prefix) -> str:
-    """Name the IPv4 subnets that are paired with the last IPv6 subnet."""
-    return " and ".join(map(str, shared)) if first in shared and len(shared) > 1 else str(first)
-
-
 def _address(text: str, prefixes: Sequence[Prefix], what: str) -> tuple[Ip, Prefix]:
     """Parse an address, and return it with its subnet. Raises BadRequest."""
     address = parse_address(text, f"{what} ")
-    inside = next((p for p in prefixes if p.version == address.version and address in p), None)
+    inside = next((p for p in prefixes if address in p), None)
     if inside is None:
         raise BadRequest(
             f"{what} {address} is outside the subnets ({', '.join(map(str, prefixes))})",
@@ -250,7 +245,9 @@ def _ranges(prefixes: Sequence[Prefix], texts: Sequence[str]) -> tuple[str, ...]
     seen: dict[Prefix, Prefix] = {}
     for text in texts:
         inner = parse_prefix(text, "ip-range")
-        subnet = next((p for p in prefixes if p.version == inner.version and _inside(inner, p)), None)
+        subnet = next(
+            (p for p in prefixes if inner.network_address in p and inner.prefixlen >= p.prefixlen), None
+        )
         if subnet is None:
             raise BadRequest(
                 f"ip-range {inner} is outside the subnets ({', '.join(map(str, prefixes))})",
@@ -263,7 +260,3 @@ def _ranges(prefixes: Sequence[Prefix], texts: Sequence[str]) -> tuple[str, ...]
             )
         seen[subnet] = inner
     return tuple(str(inner) for inner in seen.values())
-
-
-def _inside(inner: Prefix, outer: Prefix) -> bool:
-    return inner.prefixlen >= outer.prefixlen and inner.network_address in outer

@@ -47,11 +47,8 @@ def parse(text: str) -> tuple[Ip, ...]:
 
 def vips_of(options: Mapping[str, str]) -> tuple[Ip, ...]:
     """Return the virtual addresses in a network's options, or none if a peer wrote an invalid value."""
-    text = options.get(OPTION)
-    if not text:
-        return ()
     try:
-        return parse(text)
+        return parse(options[OPTION]) if OPTION in options else ()
     except BadRequest:
         return ()
 

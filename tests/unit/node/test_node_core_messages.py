@@ -402,7 +402,7 @@ def test_paths_are_measured_up_to_the_underlays_on_record_and_anew_when_asked():
 
 def test_no_probe_is_sent_without_a_session():
     here = Among(1)
-    here.node.sealer.forget(host(1))
+    here.node.sealer._sessions.forget(host(1))
     here.node.underlay(1500, here.now)
     assert probed(here, 0.2) == []
 

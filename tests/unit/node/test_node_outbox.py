@@ -13,6 +13,11 @@ from meshd.wire.codec import decode_messages, encode_item, encode_message
 A, B = b"a" * 16, b"b" * 16
 
 
+def waiting(outbox):
+    """Return how many records pacing holds back."""
+    return sum(len(queue.own) + len(queue.relayed) for queue in outbox._queues.values())
+
+
 def item(number):
     facts = HostFacts(name=f"host{number}", vtep=bytes(4), vxlan_port=4789, underlay_mtu=1500)
     return Item(Kind.HOST, number.to_bytes(16, "big"), Version(0, 1, A), facts)
@@ -67,7 +72,7 @@ def test_pacing_holds_back_and_loses_nothing():
     now, received = 0.0, len(items_of(outbox.pack(0.0), A))
     assert 0 < received < count
     for _ in range(10_000):
-        if not outbox.waiting:
+        if not waiting(outbox):
             break
         now = outbox.deadline()
         assert now <= 1.1 * count * len(encoded) / NEWS_BYTES_PER_S, "it comes as soon as the pace allows"
@@ -113,13 +118,13 @@ def test_news_leaves_at_8_mb_a_second_after_a_burst_of_1_mb_however_long_the_qui
     outbox = Outbox(0.0)
     outbox.news([A] * 1000, bytes(1000), own=True)
     outbox.news([B] * 1000, bytes(1000), own=False)
-    assert outbox.waiting == 2000
+    assert waiting(outbox) == 2000
     assert [to for to, _ in outbox.pack(50.0)] == [A] * 1000
     outbox.urgent(B, b"x")
     outbox.news([B], b"y", own=True)
     assert outbox.pack(50.0) == [(B, b"\x91x")], "no news rides along"
     assert len(outbox.pack(50.0625)) == 1 + 500
-    assert outbox.waiting == 500
+    assert waiting(outbox) == 500
 
 
 def test_the_next_turn_is_a_millisecond_after_the_overdraft_is_made_up():

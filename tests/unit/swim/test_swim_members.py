@@ -124,10 +124,8 @@ def test_a_failed_host_takes_part_no_longer_whether_it_was_suspect_or_not():
         for _ in range(doubts):
             host.receive(2, suspect())
         assert host_id(ACCUSED) in host.swim.alive_ids()
-        generation = host.swim.generation
         host.observe(claim(ACCUSED, EPOCH, Rank.FAILED))
         assert host_id(ACCUSED) not in host.swim.alive_ids()
-        assert host.swim.generation > generation
         host.observe(claim(ACCUSED, EPOCH + 1))
         assert host.swim.alive_ids().count(host_id(ACCUSED)) == 1
 

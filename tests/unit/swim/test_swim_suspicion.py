@@ -30,13 +30,13 @@ def test_no_more_confirmations_are_wanted_than_there_are_others_to_give_them(par
 def test_each_new_accuser_shortens_it_and_a_repeated_one_does_not():
     suspicion = Suspicion(1, 10.0, 1)
     assert suspicion.accuse(b"a", 2)
-    assert suspicion.remaining(10.0, 2) == SUSPICION_MAX_S
+    assert suspicion.deadline(2) - 10.0 == SUSPICION_MAX_S
     assert not suspicion.accuse(b"a", 2)
-    assert suspicion.remaining(10.0, 2) == SUSPICION_MAX_S
+    assert suspicion.deadline(2) - 10.0 == SUSPICION_MAX_S
     assert suspicion.accuse(b"b", 2)
-    assert SUSPICION_MIN_S < suspicion.remaining(10.0, 2) < SUSPICION_MAX_S
+    assert SUSPICION_MIN_S < suspicion.deadline(2) - 10.0 < SUSPICION_MAX_S
     assert suspicion.accuse(b"c", 2)
-    assert suspicion.remaining(10.0, 2) == SUSPICION_MIN_S
+    assert suspicion.deadline(2) - 10.0 == SUSPICION_MIN_S
 
 
 def test_accusers_beyond_the_wanted_ones_are_not_passed_on():

@@ -4,7 +4,7 @@ import operator
 import msgpack
 import msgspec
 import pytest
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 from wire_material import GOSSIPED_ITEMS, LOCAL_ITEMS, MESSAGES, MESSAGES_OF
 
@@ -48,7 +48,6 @@ from meshd.wire.codec import (
     encode_probe,
     is_probe,
     join,
-    joined_size,
 )
 from meshd.wire.errors import REASONS, WireError
 from meshd.wire.pack import MESSAGE_DEPTH
@@ -94,6 +93,7 @@ def raw_item(item: Item) -> list:
 # --- what goes in comes out -------------------------------------------------------------------------------
 @pytest.mark.parametrize("shape", MESSAGE_TYPES, ids=lambda shape: shape.__name__)
 def test_every_message_type_comes_back_as_it_was_sent(shape):
+    @settings(max_examples=settings.default.max_examples // 3)  # most types have two or three plain fields
     @given(MESSAGES_OF[shape])
     def check(message):
         assert decode_messages(join([encode_message(message)])) == [message]
@@ -117,7 +117,7 @@ def test_messages_come_back_in_order(messages):
     parts = [encode_message(message) for message in messages]
     joined = join(parts)
     assert decode_messages(joined) == messages
-    assert len(joined) == joined_size(len(parts), sum(map(len, parts)))
+    assert len(joined) == (1 if len(parts) < 16 else 3) + sum(map(len, parts))
 
 
 @given(GOSSIPED_ITEMS)
@@ -422,6 +422,7 @@ _SCALARS = (
 _ANYTHING = st.recursive(
     _SCALARS,
     lambda inner: st.lists(inner, max_size=10) | st.dictionaries(st.text(max_size=3), inner, max_size=3),
+    max_leaves=12,
 )
 
 

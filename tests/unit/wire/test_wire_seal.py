@@ -228,7 +228,7 @@ def test_learning_the_current_session_again_keeps_the_window(pair):
 def test_a_forgotten_host_is_neither_read_nor_written(pair):
     a, b = pair
     datagram = a.sealer.seal(b.id, HELLO)
-    b.sealer.forget(a.id)
+    b.sealer._sessions.forget(a.id)
     assert b.sealer.session_of(a.id) is None
     assert reason(b, datagram) == "retired-session"
     with pytest.raises(UnknownSession):
@@ -236,7 +236,7 @@ def test_a_forgotten_host_is_neither_read_nor_written(pair):
     a.restart()
     acquainted(a, b)
     assert b.open(a.sealer.seal(b.id, HELLO)) == Data(a.id, HELLO)
-    b.sealer.forget(Host("never heard of").id)
+    b.sealer._sessions.forget(Host("never heard of").id)
 
 
 def test_a_session_that_another_host_has_proved_is_not_taken_from_it(pair):

@@ -7,6 +7,7 @@ import pytest
 from meshd.errors import BadRequest
 from meshd.model import Item, Kind, Network, Removed, Subnet, Version
 from meshd.state.addresses.layout import RANGE_FIRST, Layout
+from tests.support.layout import texts
 
 ID = bytes(range(16))
 V4 = Subnet("10.1.0.0/24", "10.1.0.1")
@@ -29,7 +30,7 @@ def test_one_index_serves_both_families_v4_first():
     dual = space(V6, V4)
     assert dual.size == 256
     assert dual.ips(9) == (packed("10.1.0.9"), packed("fd00:1::9"))
-    assert dual.texts(9) == ("10.1.0.9/24", "fd00:1::9/64")
+    assert texts(dual, 9) == ("10.1.0.9/24", "fd00:1::9/64")
     assert dual.text(9) == "10.1.0.9"
 
 
@@ -200,7 +201,7 @@ def test_a_v6_range_anywhere_in_the_subnet_goes_with_the_first_indices(subnets, 
     layout = laid(*subnets, ip_range=ip_range, options={RANGE_FIRST: "yes"})
     (one,) = layout.spaces
     low, high = one.auto
-    assert (tuple(text.partition("/")[0] for text in one.texts(low)), high - low) == (first, auto)
+    assert (tuple(text.partition("/")[0] for text in texts(one, low)), high - low) == (first, auto)
     every = {one.ips(index) for index in range(one.start, one.end)}
     assert len({ips[-1] for ips in every}) == one.size
     for index in range(one.start, one.end, 5):
@@ -234,7 +235,7 @@ def test_each_subnet_has_its_space_and_the_v6_one_goes_with_all_that_it_has_room
     layout = laid(V4, V6, SECOND, exclude=("10.2.0.7", "fd00:1::108"), ip_range=("10.2.0.64/26",))
     first, second = layout.spaces
     assert [(s.start, s.size, s.auto) for s in layout.spaces] == [(0, 256, (0, 256)), (256, 128, (320, 384))]
-    assert second.texts(300) == ("10.2.0.44/25", "fd00:1::12c/64")
+    assert texts(second, 300) == ("10.2.0.44/25", "fd00:1::12c/64")
     assert {index - 256: second.why_reserved(index) for index in second.reserved} == {
         0: "the subnet's own address",
         7: "excluded",
@@ -312,7 +313,7 @@ def test_a_turned_ipv6_subnet_begins_its_range_in_the_first_space_and_skips_its_
     first, second = laid(
         V4, V6, SECOND, ip_range=("10.1.0.64/26", "fd00:1::8:0/112"), options={RANGE_FIRST: "yes"}
     ).spaces
-    assert (first.texts(64)[1], second.texts(256)[1]) == ("fd00:1::8:0/64", "fd00:1::8:c0/64")
+    assert (texts(first, 64)[1], texts(second, 256)[1]) == ("fd00:1::8:0/64", "fd00:1::8:c0/64")
     assert [index for index in range(256) if first.looks_like_network(index)] == [0, 64]
     assert (first.reserved, first.usable(2, 128), first.usable(65, 128)) == ((0, 1, 255), 125, 63)
 
@@ -335,7 +336,7 @@ def test_spaces_may_be_listed_in_any_order_and_no_two_share_indices():
 
 def test_an_ipv6_subnet_goes_with_no_space_that_it_has_no_room_for_and_may_have_its_own():
     layout = laid(V4, Subnet("fd00:1::/120", "fd00:1::1"), SECOND, Subnet("fd00:2::/64", "fd00:2::1", 65536))
-    assert [one.texts(one.start + 5) for one in layout.spaces] == [
+    assert [texts(one, one.start + 5) for one in layout.spaces] == [
         ("10.1.0.5/24", "fd00:1::5/120"),
         ("10.2.0.5/25",),
         ("fd00:2::5/64",),
@@ -358,5 +359,5 @@ def test_each_ipv6_subnet_is_turned_to_its_range_and_its_own_address_stays_reser
         ip_range=("fd00:2::10/124", "10.1.0.0/25", "10.2.0.64/26"),
         options={RANGE_FIRST: "yes"},
     ).spaces[1]
-    assert (second.auto, second.texts(320)) == ((320, 336), ("10.2.0.64/25", "fd00:2::10/64"))
+    assert (second.auto, texts(second, 320)) == ((320, 336), ("10.2.0.64/25", "fd00:2::10/64"))
     assert (second.reserved, second.usable(256, 384)) == ((256, 265, 304, 305, 383), 123)

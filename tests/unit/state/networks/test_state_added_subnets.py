@@ -13,6 +13,7 @@ from meshd.state.addresses.grants import GrantBook, grant_id, grant_item
 from meshd.state.addresses.layout import Layout
 from meshd.state.networks.added_subnets import V4_START, plan_opening, space_size, with_opened
 from meshd.state.networks.subnets import parse_subnets
+from tests.support.layout import texts
 
 NET = b"N" * 16
 A, B, C = (bytes([letter]) * 16 for letter in b"ABC")
@@ -53,7 +54,7 @@ def test_an_added_v4_subnet_is_a_space_of_its_own_and_shares_the_v6_one():
     assert opens == (Subnet("10.2.0.0/24", "10.2.0.254", start),)
     layout = Layout.build(NET, with_opened(network, [Grant(NET, start, 256, A, A, NO_PARENT, opens=opens)]))
     assert [space.start for space in layout.spaces] == [0, start]
-    assert layout.spaces[1].texts(start + 5) == ("10.2.0.5/24", "fd00:1::100:a02:5/64")
+    assert texts(layout.spaces[1], start + 5) == ("10.2.0.5/24", "fd00:1::100:a02:5/64")
     assert layout.index_of("fd00:1::100:a02:5") == layout.index_of("10.2.0.5")
 
 

@@ -15,6 +15,7 @@ from meshd.state.networks.lan import asked_options
 from meshd.state.networks.prefixes import Prefixes, UsedPrefix
 from meshd.state.networks.request import unreadable
 from meshd.state.networks.subnets import AddressSettings, check_free, lay_out, parse_subnets
+from tests.support.layout import texts
 
 ID, HOST = b"N" * 16, b"H" * 16
 
@@ -91,7 +92,7 @@ def test_several_subnets_follow_each_other_and_those_of_a_number_go_together():
 def test_the_last_v6_subnet_goes_with_all_v4_subnets_that_are_left():
     network = plan("10.1.0.0/24", "10.2.0.0/24", "10.3.0.0/24", "fd00::/64")
     layout = Layout.build(ID, network)
-    assert [space.texts(space.start + 5) for space in layout.spaces] == [
+    assert [texts(space, space.start + 5) for space in layout.spaces] == [
         ("10.1.0.5/24", "fd00::5/64"),
         ("10.2.0.5/24", "fd00::105/64"),
         ("10.3.0.5/24", "fd00::205/64"),
