@@ -112,7 +112,8 @@ def test_a_record_cut_short_anywhere_is_dropped_whole_and_the_rest_stays(tmp_pat
 
 
 @pytest.mark.slow
-def test_a_flipped_bit_costs_its_record_alone_and_is_told_and_the_file_is_kept(tmp_path):
+def test_a_flipped_bit_costs_its_record_alone_and_is_told_and_the_file_is_kept(tmp_path, monkeypatch):
+    monkeypatch.setattr(os, "fsync", lambda _: None)  # for speed: test_storage_durable.py tests the syncs
     written(tmp_path, [item(1)], [item(2)], [item(3)])
     data = (tmp_path / "journal").read_bytes()
     size = len(pack_record(pack_entries([item(1)])))

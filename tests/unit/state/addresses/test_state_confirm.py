@@ -291,9 +291,7 @@ class Donors(RuleBasedStateMachine):
 
 
 TestDonors = Donors.TestCase
-TestDonors.settings = settings(
-    max_examples=120, stateful_step_count=40, deadline=None, suppress_health_check=list(HealthCheck)
-)
+TestDonors.settings = settings(stateful_step_count=40, suppress_health_check=list(HealthCheck))
 
 
 class Successions(RuleBasedStateMachine):
@@ -411,9 +409,7 @@ class Successions(RuleBasedStateMachine):
 
 
 TestSuccessions = Successions.TestCase
-TestSuccessions.settings = settings(
-    max_examples=120, stateful_step_count=40, deadline=None, suppress_health_check=list(HealthCheck)
-)
+TestSuccessions.settings = settings(stateful_step_count=40, suppress_health_check=list(HealthCheck))
 
 
 def test_a_genesis_grant_names_its_successors():

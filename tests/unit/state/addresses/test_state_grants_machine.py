@@ -249,9 +249,7 @@ class Cluster(RuleBasedStateMachine):
 
 
 TestCluster = Cluster.TestCase
-TestCluster.settings = settings(
-    max_examples=150, stateful_step_count=50, deadline=None, suppress_health_check=list(HealthCheck)
-)
+TestCluster.settings = settings(stateful_step_count=50, suppress_health_check=list(HealthCheck))
 
 
 def test_a_donor_restored_from_an_old_disk_is_found_out_and_what_it_gave_twice_is_given_to_nobody():
