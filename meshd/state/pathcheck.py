@@ -81,9 +81,8 @@ def _differ(
     told = [f"{name} {mtu}" for name, mtu in differing[:MTU_HOSTS_NAMED]]
     more = len(differing) - len(told)
     here = name_of(me)
-    text = f"underlay MTUs differ: {here} has {mine.underlay_mtu} bytes, {', '.join(told)}" + (
-        f" and {more} more hosts also differ" if more else ""
-    )
+    text = f"underlay MTUs differ: {here} has {mine.underlay_mtu} bytes, {', '.join(told)}"
+    text += f" and {more} more hosts also differ" if more else ""
     all_mtus = [mine.underlay_mtu, *(mtu for _, mtu in differing)]
     names = (here, *(name for name, _ in differing[:MTU_HOSTS_NAMED]))
     return [Mismatch("differ", names, min(all_mtus), max(all_mtus), f"{text}; set the same MTU on all hosts")]

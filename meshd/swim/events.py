@@ -1,20 +1,29 @@
-"""Membership events, which the caller collects with Swim.take_events().
-
-In all events, ``was`` is the member's previous state, or "" if the member was unknown.
-"""
+"""Membership events, which the caller collects with Swim.take_events()."""
 
 import msgspec
 
 from meshd.model import HostId, MemberFacts, SessionId
 
 
-class MemberAlive(msgspec.Struct, frozen=True):
-    """The member is new, back from failed or left, or no longer suspect."""
+class StateChanged(msgspec.Struct, frozen=True):
+    """The fields of the three events below."""
 
     id: HostId
     facts: MemberFacts
     incarnation: int
-    was: str
+    was: str  # the member's previous state, or "" if the member was unknown
+
+
+class MemberAlive(StateChanged, frozen=True):
+    """The member is new, back from failed or left, or no longer suspect."""
+
+
+class MemberFailed(StateChanged, frozen=True):
+    """The member has been declared failed. It is still pinged for as long as it is known."""
+
+
+class MemberLeft(StateChanged, frozen=True):
+    """The member left or was forgotten."""
 
 
 class MemberChanged(msgspec.Struct, frozen=True):
@@ -32,24 +41,6 @@ class MemberSuspect(msgspec.Struct, frozen=True):
     id: HostId
     incarnation: int
     accuser: HostId
-
-
-class MemberFailed(msgspec.Struct, frozen=True):
-    """The member has been declared failed. It is still pinged for as long as it is known."""
-
-    id: HostId
-    facts: MemberFacts
-    incarnation: int
-    was: str
-
-
-class MemberLeft(msgspec.Struct, frozen=True):
-    """The member left or was forgotten."""
-
-    id: HostId
-    facts: MemberFacts
-    incarnation: int
-    was: str
 
 
 class MemberDegraded(msgspec.Struct, frozen=True):

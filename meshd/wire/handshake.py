@@ -77,29 +77,18 @@ class Handshake:
             raise WireError("own-id")
         if self._refuses is not None and (reason := self._refuses(host, key.id)):
             raise WireError(reason)
-        if self._initiates:
-            return self._answered(key, host, session, challenge, more)
-        return self._asked(key, host, session, challenge, more)
-
-    def _answered(
-        self, key: RingKey, host: HostId, session: SessionId, challenge: bytes, echo: bytes
-    ) -> HandshakeResult:
-        """Accept the responder's greeting, which must echo this end's challenge."""
-        if echo != self._challenge:
-            raise WireError("not-asked")
-        if self._expect not in (None, host):
-            raise WireError("wrong-host")
-        ids, sessions = (self._host, host), (self._session, session)
-        return HandshakeResult(host, *stream_keys(key, ids, sessions, (self._challenge, challenge)), b"")
-
-    def _asked(
-        self, key: RingKey, host: HostId, session: SessionId, challenge: bytes, wanted: HostId
-    ) -> HandshakeResult:
-        """Accept the initiator's greeting and answer under its ring key, which may not be the primary."""
-        if wanted not in (ANYBODY, self._host):
+        if self._initiates:  # the responder must echo this end's challenge
+            if more != self._challenge:
+                raise WireError("not-asked")
+            if self._expect not in (None, host):
+                raise WireError("wrong-host")
+            ids, sessions = (self._host, host), (self._session, session)
+            return HandshakeResult(host, *stream_keys(key, ids, sessions, (self._challenge, challenge)), b"")
+        if more not in (ANYBODY, self._host):
             raise WireError("wrong-host")
         ids, sessions = (host, self._host), (session, self._session)
         receive, send = stream_keys(key, ids, sessions, (challenge, self._challenge))
+        # Answer under the initiator's ring key, which may not be this host's primary one.
         reply = self._seal(key, Type.STREAM_ANSWER, challenge, host + session)
         return HandshakeResult(host, send, receive, reply)
 

@@ -71,7 +71,7 @@ def parse_keyring(text: str, source: str) -> Keyring:
     ``#`` starts a comment. Quotes, commas and invisible characters around a pasted key are ignored. Raises
     ConfigError, which gives the file and line number but never quotes the content.
     """
-    keys: dict[int, int] = {}
+    lines: dict[int, int] = {}  # the line number of each key id
     found: list[RingKey] = []
     for number, line in enumerate(text.splitlines(), start=1):
         words = plain(line).partition("#")[0].strip(AROUND)
@@ -79,11 +79,11 @@ def parse_keyring(text: str, source: str) -> Keyring:
             continue
         where = f"{source}: line {number}"
         key = _parse_line(words, where)
-        if key.id in keys:
-            raise ConfigError(f"{where}: key id {key.id:04x} is already on line {keys[key.id]}")
+        if key.id in lines:
+            raise ConfigError(f"{where}: key id {key.id:04x} is already on line {lines[key.id]}")
         if any(key.secret == other.secret for other in found):
             raise ConfigError(f"{where}: the same key is already on the ring under another id")
-        keys[key.id] = number
+        lines[key.id] = number
         found.append(key)
     if not found:
         hint = "create a key with meshctl init, or get the cluster's key with meshctl join TOKEN"

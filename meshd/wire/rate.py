@@ -9,12 +9,11 @@ class TokenBucket:
     def __init__(self, per_s: float) -> None:
         self._per_s = per_s
         self._tokens = per_s
-        self._at: float | None = None
+        self._at = float("-inf")
 
     def take(self, now: float) -> bool:
         """Take one token, if there is one. ``now`` in seconds, never decreasing."""
-        if self._at is not None:
-            self._tokens = min(self._per_s, self._tokens + (now - self._at) * self._per_s)
+        self._tokens = min(self._per_s, self._tokens + (now - self._at) * self._per_s)
         self._at = now
         if self._tokens < 1.0:
             return False

@@ -100,8 +100,7 @@ class Sessions:
         gone = [source for source, peer in self._candidates.items() if peer.host == host]
         for source in gone:
             del self._candidates[source]
-        current = self._current.pop(host, None)
-        if current is not None:
+        if (current := self._current.pop(host, None)) is not None:
             gone.append(current.source)
         for source in gone:
             del self._by_source[source]

@@ -11,6 +11,7 @@ The caller runs this loop, and must not await between a successful ``choose`` an
         except NeedBlock as need: tried.add(need.owners[0]); ask need.owners[0] for need.size, need.exact
 """
 
+from collections import Counter
 from collections.abc import Callable, Collection, Sequence
 
 import msgspec
@@ -116,12 +117,11 @@ def choose(
     had = book.owned(space.network, me)
     valid = [block for block in had if book.valid(block.grant)]
     owned = [block for block in valid if block.grant not in book.provisional]
-    index = _never_used(space, owned, use)
-    cooled = None if index is not None else _least_recently_released(space, owned, use)
-    if index is None and cooled is not None and now - use.released[cooled] >= COOLDOWN_S:
-        index = cooled
-    if index is not None:
+    if (index := _never_used(space, owned, use)) is not None:
         return index
+    cooled = _least_recently_released(space, owned, use)
+    if cooled is not None and now - use.released[cooled] >= COOLDOWN_S:
+        return cooled
     waiting = [
         block
         for block in had
@@ -257,13 +257,13 @@ def _exhausted(
 def holdings(space: IndexSpace, book: GrantBook, usage: Usage) -> list[FreeSpace]:
     """Count each owner's free indices for automatic allocation. Owners that can grant most come first."""
     used, nobody = usage.of(space.network).used, (singles_of(space.network), SERVICES)
-    free: dict[HostId, int] = {}
-    givable: dict[HostId, int] = {}
+    free: Counter[HostId] = Counter()
+    givable: Counter[HostId] = Counter()
     for owner, block in book.blocks(space.network):
         if owner is not None and owner not in nobody:
             part = _free(space, used, *space.auto_part(block.start, block.end))
-            free[owner] = free.get(owner, 0) + part
-            givable[owner] = givable.get(owner, 0) + (part if block.depth < GRANT_DEPTH_MAX else 0)
+            free[owner] += part
+            givable[owner] += part if block.depth < GRANT_DEPTH_MAX else 0
     found = [FreeSpace(owner, free[owner], givable[owner]) for owner in free]
     return sorted(found, key=lambda holding: (-holding.givable, -holding.free, holding.owner))
 

@@ -7,7 +7,7 @@ To guarantee that no address is granted twice, the caller must add new grants to
 awaits anything, then write them to the journal, and only then send them.
 """
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterator, Sequence
 
 import msgspec
 
@@ -118,9 +118,11 @@ def transfer(
     """
     if exact is not None:
         return [_exactly(book, space, me, to, exact, exact + max(1, size), busy, alive)]
-    unused = _given_and_unused(book, space, me, to, busy)
-    if unused is not None:
-        return [unused]
+    for grant in _repeatable(book, space, me, to):
+        start, end = grant.start, grant.start + grant.size
+        usable = grant.size > 1 and space.usable(*space.auto_part(start, end))
+        if usable and not any(start <= index < end for index in busy):
+            return [grant_item(grant)]  # it is entirely unused, so it probably never arrived
     barriers = sorted({*busy, *space.reserved})
     free: list[tuple[Block, int, int]] = []
     waiting: list[Block] = []
@@ -172,11 +174,8 @@ def _exactly(
 ) -> Item:
     """Grant exactly ``[start, end)`` to ``to``, or to an earlier owner if it was transferred too often."""
     what = space.text(start) if end - start == 1 else f"{space.text(start)} to {space.text(end - 1)}"
-    whole = {(block.grant, block.size) for block in book.owned(space.network, to)}
-    for key, grant in book.held_by(space.network, to):
-        named = (grant.donor, grant.start, grant.start + grant.size) == (me, start, end)
-        # Repeat an earlier grant of this range only if ``to`` still owns all of it.
-        if named and grant.parent != NO_PARENT and (key, grant.size) in whole:
+    for grant in _repeatable(book, space, me, to):
+        if (grant.start, grant.start + grant.size) == (start, end):
             return grant_item(grant)
     leaf = next((b for b in book.owned(space.network, me) if b.start <= start and end <= b.end), None)
     if leaf is None:
@@ -201,18 +200,12 @@ def _exactly(
     return grant_item(Grant(space.network, start, end - start, to, me, leaf.grant))
 
 
-def _given_and_unused(
-    book: GrantBook, space: IndexSpace, me: HostId, to: HostId, busy: Collection[int]
-) -> Item | None:
-    """Find an earlier grant to the host ``to`` that is entirely unused, and so probably never arrived."""
+def _repeatable(book: GrantBook, space: IndexSpace, me: HostId, to: HostId) -> Iterator[Grant]:
+    """Yield this host's earlier grants to ``to``, if ``to`` still owns all of their space."""
     whole = {(block.grant, block.size) for block in book.owned(space.network, to)}
     for key, grant in book.held_by(space.network, to):
-        if grant.donor == me and grant.parent != NO_PARENT and grant.size > 1 and (key, grant.size) in whole:
-            start, end = grant.start, grant.start + grant.size
-            auto = space.auto_part(start, end)
-            if space.usable(*auto) and not any(start <= index < end for index in busy):
-                return grant_item(grant)
-    return None
+        if grant.donor == me and grant.parent != NO_PARENT and (key, grant.size) in whole:
+            yield grant
 
 
 def _nothing_to_give(book: GrantBook, space: IndexSpace, me: HostId) -> str:

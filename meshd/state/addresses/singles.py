@@ -110,10 +110,8 @@ def root(book: GrantBook, network: NetworkId) -> Item | None:
     first = book.genesis(network)
     if first is None:
         return None
-    size = 1 << PLACE_BITS
-    return grant_item(
-        Grant(singles_of(network), 0, size, first.owner, first.owner, NO_PARENT, first.successors)
-    )
+    creator = first.owner
+    return grant_item(Grant(singles_of(network), 0, BEYOND, creator, creator, NO_PARENT, first.successors))
 
 
 def split_grant(book: GrantBook, network: NetworkId, index: int) -> GrantId | None:

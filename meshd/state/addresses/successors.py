@@ -79,15 +79,13 @@ def transfers(
 
     ``to`` returns the recipient for a grant id, or None to leave that space where it is.
     """
-    made: list[Item] = []
+    made: list[Grant] = []
     for network in networks:
         for block in book.owned(network, giver):
             successor = to(block.grant)
             if successor is not None and successor != giver:
-                made.append(
-                    grant_item(Grant(network, block.start, block.size, successor, giver, block.grant))
-                )
-    return made
+                made.append(Grant(network, block.start, block.size, successor, giver, block.grant))
+    return [*map(grant_item, made)]
 
 
 def successor_of_forgotten(book: GrantBook, key: bytes, forgotten: Collection[HostId]) -> HostId | None:

@@ -65,15 +65,11 @@ def _same_vni(networks: Mapping[NetworkId, Network]) -> Iterator[NetworkConflict
 
 def _same_addresses(prefixes: Iterable[tuple[NetworkId, str]]) -> Iterator[NetworkConflict]:
     """Yield networks with overlapping prefixes. Sorting puts a prefix after any that contains it."""
-    subnets = []
-    for id_, text in prefixes:
-        found = prefix_taken(text, "")
-        if found is not None:
-            prefix = found.prefix
-            subnets.append((prefix.version, int(prefix.network_address), prefix.prefixlen, id_, prefix))
+    found = [(id_, taken.prefix) for id_, text in prefixes if (taken := prefix_taken(text, ""))]
+    found.sort(key=lambda one: (one[1].version, int(one[1].network_address), one[1].prefixlen, one[0]))
     told: set[tuple[NetworkId, NetworkId]] = set()
     around = None
-    for _, _, _, id_, prefix in sorted(subnets, key=lambda one: one[:4]):
+    for id_, prefix in found:
         if around is None or prefix.version != around[1].version or not prefix.overlaps(around[1]):
             around = id_, prefix
         elif around[0] != id_ and (around[0], id_) not in told:
