@@ -116,47 +116,65 @@ def have_it_make(owner: Owner, bridge: str, card: str, mac: str) -> list[str]:
     """
     lines = [
         f"have {owner.program} create the bridge instead of meshd:",
-        f"meshctl bridge rm {quote(bridge)}",
+        shell.meshctl("bridge", "rm", bridge),
     ]
     if owner.program == NETPLAN:
+        moved = "addresses, dhcp4, dhcp6, routes and nameservers"
+        settings = (f"interfaces=[{card}]", f"macaddress={mac}")
         return [
             *lines,
-            (
-                f"netplan set bridges.{bridge}.interfaces='[{card}]' && netplan set "
-                f"bridges.{bridge}.macaddress={mac}"
-            ),
-            (
-                f"move addresses, dhcp4, dhcp6, routes and nameservers of {card} below bridges: "
-                f"{bridge}: in /etc/netplan"
-            ),
+            " && ".join(shell.command("netplan", "set", f"bridges.{bridge}.{each}") for each in settings),
+            f"move {moved} of {card} below bridges: {bridge}: in /etc/netplan",
             "netplan try",
         ]
     if owner.program == NETWORK_MANAGER:
+        name, old = quote(bridge), quote(owner.file)
         # Without "autoconnect no", the bridge would come up at once and use DHCP.
         as_is = f"bridge.stp no bridge.mac-address {mac} connection.autoconnect no"
-        show = f"nmcli -e no -t -f ipv4,ipv6 connection show {owner.file} | grep -v ':$'"
+        show = f"nmcli -e no -t -f ipv4,ipv6 connection show {old} | grep -v ':$'"
+        arguments = f"sed 's/metric:-1$/metric:{owner.metric}/; s/:/\\n/'"
+        add_port, start_port = _nmcli_port(bridge, card)
         return [
             *lines,
-            f"nmcli connection add type bridge con-name {bridge} ifname {bridge} {as_is}",
-            (
-                f"{show} | sed 's/metric:-1$/metric:{owner.metric}/; s/:/\\n/' | xargs -d '\\n' "
-                f"nmcli connection modify {bridge}"
-            ),
-            f"nmcli connection add type ethernet con-name {bridge}-{card} ifname {card} master {bridge}",
-            f"nmcli connection modify {owner.file} connection.autoconnect no",
-            f"nmcli connection up {bridge}-{card}",
-            f"nmcli connection modify {bridge} connection.autoconnect yes",
+            f"nmcli connection add type bridge con-name {name} ifname {name} {as_is}",
+            f"{show} | {arguments} | xargs -d '\\n' nmcli connection modify {name}",
+            add_port,
+            f"nmcli connection modify {old} connection.autoconnect no",
+            start_port,
+            f"nmcli connection modify {name} connection.autoconnect yes",
         ]
     # Copy the addresses, routes and DHCP settings: every section except [Match] and [Link].
-    rest = f"awk '/^\\[/ {{ other = /^\\[(Match|Link)\\]/ }} !other' {owner.file}"
+    rest = f"awk '/^\\[/ {{ other = /^\\[(Match|Link)\\]/ }} !other' {quote(owner.file)}"
     place = _before(owner.file, f"{bridge}.network", f"{bridge}-{card}.network")
+    match = _printf(f"[Match]\nName={bridge}\n\n")
     return [
         *lines,
-        f"printf '[NetDev]\\nName={bridge}\\nKind=bridge\\nMACAddress={mac}\\n' >{place}{bridge}.netdev",
-        f"{{ printf '[Match]\\nName={bridge}\\n\\n'; {rest}; }} >{place}{bridge}.network",
-        f"printf '[Match]\\nName={card}\\n\\n[Network]\\nBridge={bridge}\\n' >{place}{bridge}-{card}.network",
-        "networkctl reload",
+        _write(f"{place}{bridge}.netdev", f"[NetDev]\nName={bridge}\nKind=bridge\nMACAddress={mac}\n"),
+        f"{{ {match}; {rest}; }} >{quote(f'{place}{bridge}.network')}",
+        *_networkd_port(place, bridge, card),
     ]
+
+
+def _nmcli_port(bridge: str, card: str) -> tuple[str, str]:
+    """Return the commands that define a NetworkManager connection for a bridge port, and that start it."""
+    name = quote(f"{bridge}-{card}")
+    add = f"nmcli connection add type ethernet con-name {name} ifname {quote(card)} master {quote(bridge)}"
+    return add, f"nmcli connection up {name}"
+
+
+def _networkd_port(place: str, bridge: str, card: str) -> list[str]:
+    """Return the commands that make networkd add a port to a bridge. ``place`` starts the file's path."""
+    text = f"[Match]\nName={card}\n\n[Network]\nBridge={bridge}\n"
+    return [_write(f"{place}{bridge}-{card}.network", text), "networkctl reload"]
+
+
+def _printf(text: str) -> str:
+    """Return a one-line command that prints ``text``."""
+    return shell.command("printf", text.replace("\\", "\\\\").replace("%", "%%").replace("\n", "\\n"))
+
+
+def _write(file: str, text: str) -> str:
+    return f"{_printf(text)} >{quote(file)}"
 
 
 def _before(file: str, *names: str) -> str:
@@ -174,20 +192,12 @@ def add_port_there(owner: Owner | None, bridge: str, card: str) -> list[str]:
     if owner.program == NETPLAN:
         return [f"add {card} to bridges: {bridge}: interfaces: in /etc/netplan, then netplan try"]
     if owner.program == NETWORK_MANAGER:
-        add = f"nmcli connection add type ethernet con-name {bridge}-{card} ifname {card} master {bridge}"
-        return [f"{add} connection.autoconnect-priority 1", f"nmcli connection up {bridge}-{card}"]
+        add, start = _nmcli_port(bridge, card)
+        return [f"{add} connection.autoconnect-priority 1", start]
     if owner.program == IFUPDOWN:
-        return [
-            (
-                f"add {card} to bridge_ports of iface {bridge} in {owner.file}, then ifdown "
-                f"{bridge}; ifup {bridge}"
-            )
-        ]
-    file = f"/etc/systemd/network/00-{bridge}-{card}.network"
-    return [
-        f"printf '[Match]\\nName={card}\\n\\n[Network]\\nBridge={bridge}\\n' >{file}",
-        "networkctl reload",
-    ]
+        restart = f"ifdown {quote(bridge)}; ifup {quote(bridge)}"
+        return [f"add {card} to bridge_ports of iface {bridge} in {owner.file}, then {restart}"]
+    return _networkd_port("/etc/systemd/network/00-", bridge, card)
 
 
 def take_port_out(owner: Owner | None, bridge: str, card: str) -> str:
@@ -201,11 +211,11 @@ def keep_off(owner: Owner, bridge: str, card: str = "") -> list[str]:
     """Return the commands that make a manager ignore meshd's bridge and the NIC that will be its port."""
     if owner.program == NETWORK_MANAGER:
         names = [name for name in (bridge, card) if name]
-        line = f"[keyfile]\\nunmanaged-devices+={';'.join(f'interface-name:{name}' for name in names)}\\n"
+        text = f"[keyfile]\nunmanaged-devices+={';'.join(f'interface-name:{name}' for name in names)}\n"
         file = f"/etc/NetworkManager/conf.d/meshd-{'-'.join(names)}.conf"
-        return [f"printf '{line}' >{file}", "nmcli general reload"]
-    line = f"[Match]\\nName={bridge}\\n\\n[Link]\\nUnmanaged=yes\\n"
-    return [f"printf '{line}' >/etc/systemd/network/00-{bridge}.network", "networkctl reload"]
+        return [_write(file, text), "nmcli general reload"]
+    text = f"[Match]\nName={bridge}\n\n[Link]\nUnmanaged=yes\n"
+    return [_write(f"/etc/systemd/network/00-{bridge}.network", text), "networkctl reload"]
 
 
 def at_boot(owner: Owner, bridge: str, card: str) -> str:

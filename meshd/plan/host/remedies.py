@@ -2,6 +2,7 @@
 
 from collections.abc import Collection
 
+from meshd import shell
 from meshd.plan.names import BRIDGE, NAME_SERVERS
 from meshd.plan.objects import ForwardChain
 
@@ -32,7 +33,8 @@ def accept_queries(chain: ForwardChain, family: str, neighbours: Collection[str]
         return f"ufw allow in on {BRIDGE}+ to {SERVERS[family]}"
     if (chain.family, chain.table, chain.chain) == (family, "filter", "INPUT"):
         return iptables_accept_queries(f"{family}tables")
-    return f"nft 'insert rule {chain} iifname \"{BRIDGE}*\" {family} daddr {SERVERS[family]} accept'"
+    rule = f'insert rule {chain} iifname "{BRIDGE}*" {family} daddr {SERVERS[family]} accept'
+    return shell.command("nft", rule)
 
 
 def iptables_accept_queries(program: str) -> str:

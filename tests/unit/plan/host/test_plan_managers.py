@@ -1,6 +1,8 @@
 """What network managers' files say of a device, and what an operator is told to put into them."""
 
+import re
 import subprocess
+from functools import partial
 
 import pytest
 
@@ -258,3 +260,51 @@ def test_a_manager_is_told_to_move_the_card_before_the_bridge_is_used():
 )
 def test_a_setting_is_written_and_then_put_into_effect(advice, program, lines):
     assert advice(Owner(program), "br0", "eth0") == lines
+
+
+ODD_BRIDGE, ODD_CARD = "b'r;$x\\n", 'e"&(%s)*'
+
+
+def run_recipe(lines, folder):
+    """Run a recipe's commands in ``folder``, with programs that print their arguments, one a line."""
+    programs = ("meshctl", "netplan", "nmcli", "networkctl")
+    script = [f"{name}() {{ printf '%s\\n' \"$@\"; }}" for name in programs]
+    script.append("""xargs() { cat >/dev/null; printf '%s\\n' "$@"; }""")
+    script += [line for line in lines if line.startswith((*programs, "printf", "{"))]
+    local = re.sub(r"/etc/(systemd/network|NetworkManager/conf\.d)/", "", "\n".join(script))
+    assert "/etc" not in local
+    return subprocess.check_output(["sh", "-ec", local], cwd=folder, text=True).splitlines()
+
+
+def test_odd_names_reach_netplan_and_nmcli_as_single_arguments(tmp_path):
+    words = run_recipe(managers.have_it_make(Owner(NETPLAN), ODD_BRIDGE, ODD_CARD, MAC), tmp_path)
+    assert words == [
+        *("bridge", "rm", ODD_BRIDGE),
+        *("set", f"bridges.{ODD_BRIDGE}.interfaces=[{ODD_CARD}]"),
+        *("set", f"bridges.{ODD_BRIDGE}.macaddress={MAC}", "try"),
+    ]
+    owner = Owner(NETWORK_MANAGER, "Wired connection 1")
+    for recipe in (
+        lambda *names: managers.have_it_make(owner, *names, MAC),
+        partial(managers.add_port_there, owner),
+    ):
+        plain = run_recipe(recipe("BR", "NIC"), tmp_path)
+        expected = [word.replace("BR", ODD_BRIDGE).replace("NIC", ODD_CARD) for word in plain]
+        assert run_recipe(recipe(ODD_BRIDGE, ODD_CARD), tmp_path) == expected
+    assert owner.file in run_recipe(managers.have_it_make(owner, "BR", "NIC", MAC), tmp_path)
+
+
+def test_odd_names_are_written_to_the_managers_files_unchanged(tmp_path):
+    (tmp_path / "my lan.network").write_text("[Network]\nDHCP=yes\n")
+    owner, names = Owner(NETWORKD, "my lan.network"), (ODD_BRIDGE, ODD_CARD)
+    run_recipe(managers.have_it_make(owner, *names, MAC), tmp_path)
+    run_recipe(
+        [*managers.keep_off(owner, *names), *managers.keep_off(Owner(NETWORK_MANAGER), ODD_BRIDGE)], tmp_path
+    )
+    assert {file.name: file.read_text() for file in tmp_path.iterdir() if file.name != owner.file} == {
+        f"10-{ODD_BRIDGE}.netdev": f"[NetDev]\nName={ODD_BRIDGE}\nKind=bridge\nMACAddress={MAC}\n",
+        f"10-{ODD_BRIDGE}.network": f"[Match]\nName={ODD_BRIDGE}\n\n[Network]\nDHCP=yes\n",
+        f"10-{ODD_BRIDGE}-{ODD_CARD}.network": f"[Match]\nName={ODD_CARD}\n\n[Network]\nBridge={ODD_BRIDGE}\n",
+        f"00-{ODD_BRIDGE}.network": f"[Match]\nName={ODD_BRIDGE}\n\n[Link]\nUnmanaged=yes\n",
+        f"meshd-{ODD_BRIDGE}.conf": f"[keyfile]\nunmanaged-devices+=interface-name:{ODD_BRIDGE}\n",
+    }
