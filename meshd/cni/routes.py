@@ -11,7 +11,8 @@ from collections.abc import Sequence
 
 import msgspec
 
-from meshd.kernel.devices.inside import KERNEL_METRICS, RTM_DELRULE, ContainerState, Route, Step, pack_rule
+from meshd.kernel.devices.inside import KERNEL_METRICS, ContainerState, Route, Step, pack_rule
+from meshd.kernel.rows.rules import RTM_DELRULE
 from meshd.plan.source_routing import SERVERS, Way
 
 PRIMARY = "eth0"

@@ -19,6 +19,7 @@ import msgspec
 from meshd.config import ROUTE_PROTOCOL
 from meshd.kernel.devices import linkdump
 from meshd.kernel.devices.containers import ContainerDevices
+from meshd.kernel.devices.linkdump import LinkInfo
 from meshd.kernel.firewall.forwardaccepts import ForwardAccepts
 from meshd.kernel.firewall.nft import Firewall
 from meshd.kernel.netlink import netlink
@@ -32,7 +33,6 @@ V = TypeVar("V")
 
 _FAMILIES = (2, 10)  # AF_INET, AF_INET6
 _OF_TUNNEL = (names.TUNNEL, names.SINK)
-_PROTOCOL_KERNEL = 2  # linux/rtnetlink.h, RTPROT_KERNEL: the route to a device's own prefix
 
 
 def dump(
@@ -53,12 +53,9 @@ def dump(
     them (prefetch.py), so they are consumed last. For ``expected``, see Namespace.dump.
     """
     found = Dump(ours=Kernel())
-    devices = {
-        index: seen
-        for index, seen in _links(link, mark, found).items()
-        if not names.is_lan_bridge(seen.alias)  # skip an operator's LAN bridge: its addresses are the host's
-    }
-    _in_containers(container_devices, mark, found)
+    ours = _links(link, mark, container_devices, found)
+    # Skip an operator's LAN bridge: its addresses are the host's.
+    devices = {index: seen for index, seen in ours.items() if not names.is_lan_bridge(seen.alias)}
     _addresses(link, devices, found)
     _routes(link, devices, found)
     _gateway_routes(link, vxlan_port, found)
@@ -74,31 +71,21 @@ def dump(
 def links(link: netlink.Netlink, mark: str, container_devices: ContainerDevices) -> dict[str, Link]:
     """Read only our devices, without their addresses, routes and entries. Raises KernelError."""
     found = Dump(ours=Kernel())
-    _links(link, mark, found)
-    _in_containers(container_devices, mark, found)
+    _links(link, mark, container_devices, found)
     return found.ours.links
 
 
-def _in_containers(container_devices: ContainerDevices, mark: str, found: Dump) -> None:
-    """Add our macvlan and ipvlan devices that are inside containers.
-
-    Call this after ``_links``, so that a device that is being moved into a container is seen at least once.
-    """
-    for seen in container_devices.look():
-        value = linkdump.to_container_device(seen, mark)
-        if value is not None:
-            found.ours.links[value.name] = value
-
-
-def _foreign(found: Dump, kind: str, what: str, why: str) -> None:
+def _foreign(found: Dump, kind: str, what: str, why: str = "was not created by meshd") -> None:
     found.foreign.append(Finding(kind, what, why))
 
 
-def _links(link: netlink.Netlink, mark: str, found: Dump) -> dict[int, linkdump.LinkInfo]:
+def _links(
+    link: netlink.Netlink, mark: str, container_devices: ContainerDevices, found: Dump
+) -> dict[int, LinkInfo]:
     """Add our devices to ``found``, report foreign ones, and return ours by ifindex."""
     everything = linkdump.read(link)
     by_index = found.devices = {seen.ifindex: seen.name for seen in everything}
-    ours: dict[int, linkdump.LinkInfo] = {}
+    ours: dict[int, LinkInfo] = {}
     for seen in everything:
         if names.alias_network(seen.alias, mark) is None or seen.name.startswith(_OF_TUNNEL):
             continue
@@ -123,16 +110,17 @@ def _links(link: netlink.Netlink, mark: str, found: Dump) -> dict[int, linkdump.
             continue  # the peer of one of our veths, about to be moved into a namespace
         if seen.name.startswith(_OF_TUNNEL) and names.alias_network(seen.alias, mark) is not None:
             continue  # managed by kernel/wireguard
-        why = (
-            f"carries the mark {seen.alias}"
-            if linkdump.marked(seen)
-            else "is named like a meshd device but lacks meshd's mark"
-        )
+        unmarked = "is named like a meshd device but lacks meshd's mark"
+        why = f"carries the mark {seen.alias}" if linkdump.marked(seen) else unmarked
         _foreign(found, "link", seen.name, why)
+    # Look into containers last, so that a device that is being moved into one is seen at least once.
+    for seen in container_devices.look():
+        if value := linkdump.to_container_device(seen, mark):
+            found.ours.links[value.name] = value
     return ours
 
 
-def _addresses(link: netlink.Netlink, devices: Mapping[int, linkdump.LinkInfo], found: Dump) -> None:
+def _addresses(link: netlink.Netlink, devices: Mapping[int, LinkInfo], found: Dump) -> None:
     everything = addresses.read(link)
     told = addresses.reports_protocols(everything)
     for address in everything:
@@ -143,11 +131,10 @@ def _addresses(link: netlink.Netlink, devices: Mapping[int, linkdump.LinkInfo], 
         if has_ours and (not told or address.protocol == ROUTE_PROTOCOL):
             found.ours.addrs[Addr(device.name, address.ip, address.prefix)] = None
         else:
-            what = f"{text_ip(address.ip)}/{address.prefix} dev {device.name}"
-            _foreign(found, "address", what, "was not created by meshd")
+            _foreign(found, "address", f"{text_ip(address.ip)}/{address.prefix} dev {device.name}")
 
 
-def _routes(link: netlink.Netlink, devices: Mapping[int, linkdump.LinkInfo], found: Dump) -> None:
+def _routes(link: netlink.Netlink, devices: Mapping[int, LinkInfo], found: Dump) -> None:
     """Read the routes through our host-side devices, and the routes for the name server's replies.
 
     A table is dumped only if a device exists that could have such routes, because a routing daemon may have
@@ -169,9 +156,8 @@ def _routes(link: netlink.Netlink, devices: Mapping[int, linkdump.LinkInfo], fou
             if route.protocol == ROUTE_PROTOCOL:
                 prefix = 0 if route.prefix == 8 * len(route.ip) else route.prefix
                 found.ours.routes[Route(name, route.ip, route.source, prefix, table)] = None
-            elif route.protocol != _PROTOCOL_KERNEL:
-                what = f"{text_ip(route.ip)}/{route.prefix} dev {name}"
-                _foreign(found, "route", what, "was not created by meshd")
+            elif route.protocol != hostroutes.RTPROT_KERNEL:  # the kernel adds the route to a device's prefix
+                _foreign(found, "route", f"{text_ip(route.ip)}/{route.prefix} dev {name}")
 
 
 def _gateway_routes(link: netlink.Netlink, metric: int, found: Dump) -> None:
@@ -184,10 +170,7 @@ def _gateway_routes(link: netlink.Netlink, metric: int, found: Dump) -> None:
 
 
 def _fdb(
-    chunks: Iterable[bytes],
-    devices: Mapping[int, linkdump.LinkInfo],
-    expected_on: Mapping[str, Kernel],
-    found: Dump,
+    chunks: Iterable[bytes], devices: Mapping[int, LinkInfo], expected_on: Mapping[str, Kernel], found: Dump
 ) -> None:
     """Classify FDB entries as ours or foreign. The flags that mark ours depend on the device (rows.py)."""
     fdb = found.ours.fdb
@@ -203,7 +186,7 @@ def _fdb(
         elif target is not None:
             _foreign(found, "fdb", _fdb_text(key, row), "is a second address for one MAC")
         elif not _fdb_is_the_kernels(row, own_macs):
-            _foreign(found, "fdb", _fdb_text(key, row), "was not created by meshd")
+            _foreign(found, "fdb", _fdb_text(key, row))
 
 
 def _cross_off(expected: dict[K, V], key: K, value: V) -> bool:
@@ -227,10 +210,7 @@ def _fdb_text(key: FdbKey, row: rows.Row) -> str:
 
 
 def _neighbours(
-    link: netlink.Netlink,
-    devices: Mapping[int, linkdump.LinkInfo],
-    expected_on: Mapping[str, Kernel],
-    found: Dump,
+    link: netlink.Netlink, devices: Mapping[int, LinkInfo], expected_on: Mapping[str, Kernel], found: Dump
 ) -> None:
     neigh = found.ours.neigh
     for family in _FAMILIES:
@@ -246,4 +226,4 @@ def _neighbours(
                         neigh[key] = mac
                 elif lasting and row.mac[:1] and not row.mac[0] & 1 and any(row.mac):
                     what = f"{text_ip(ip)} dev {device.name} lladdr {text_mac(row.mac)}"
-                    _foreign(found, "neighbour", what, "was not created by meshd")
+                    _foreign(found, "neighbour", what)

@@ -6,6 +6,7 @@ object that no longer exists is a success. A failed op does not stop the others.
 
 import contextlib
 import errno
+import functools
 import itertools
 from collections.abc import Callable, Mapping, Sequence, Set
 from concurrent.futures import ThreadPoolExecutor
@@ -13,6 +14,7 @@ from typing import Any, cast
 
 from meshd.errors import KernelError
 from meshd.kernel.devices.links import Links, PeerSpec
+from meshd.kernel.failures import about
 from meshd.kernel.firewall.conntrack import Conntrack
 from meshd.kernel.firewall.forwardaccepts import ForwardAccepts
 from meshd.kernel.firewall.nft import Firewall
@@ -71,17 +73,15 @@ class Applier:
         firewall: Firewall,
         accepts: ForwardAccepts,
         echoes: OwnEvents,
+        conntrack: Conntrack,
     ) -> None:
         self._netlink = link
         self._forward_accepts = accepts
         self._links = links
         self._firewall = firewall
         self._echoes = echoes
-        self._conntrack = Conntrack()
-
-    def close(self) -> None:
-        """Close the conntrack socket."""
-        self._conntrack.close()
+        self._conntrack = conntrack
+        self._local = functools.partial(addresses.local, link)
 
     def apply(self, ops: Sequence[Op], peers: Mapping[str, PeerSpec] | None = None) -> Failures:
         """Apply ops in order, and return the failed ones with errors. For ``peers``, see Links.ensure."""
@@ -109,10 +109,8 @@ class Applier:
                 continue
             if kept:
                 guards = [op for op in same if _guards(op, kept)]
-                failures += [
-                    (op, KernelError(kinds.text(op.named), words="the object that it protects still exists"))
-                    for op in guards
-                ]
+                words = "the object that it protects still exists"
+                failures += [(op, KernelError(kinds.text(op.named), words=words)) for op in guards]
                 same = [op for op in same if op not in guards]
             for op, error in zip(same, self._alone(kind, same, peers), strict=True):
                 if error is not None:
@@ -168,15 +166,12 @@ class Applier:
         puts = {op.key: op.value for op in ops} if kind is PutElement else {}
         gone = {} if puts else {op.key: b"" for op in ops}
         self._firewall.change(puts, gone)
-        self._conntrack.forget(doubt(puts, gone, self._firewall.elements), self._local_addresses)
+        self._conntrack.forget(doubt(puts, gone, self._firewall.elements), self._local)
 
     def _set_firewall(self, op: SetFirewall) -> None:
         whole = dict(op.elements)
         if self._firewall.set(op.text, whole):
-            self._conntrack.forget(recreated(whole), self._local_addresses)
-
-    def _local_addresses(self) -> set[bytes]:
-        return {seen.ip for seen in addresses.read(self._netlink)}
+            self._conntrack.forget(recreated(whole), self._local)
 
     def _rows(self, groups: Groups, failures: Failures, there: Set[str]) -> None:
         """Apply ops on entries, addresses and routes in batches. ``there`` names devices known to exist."""
@@ -188,7 +183,7 @@ class Applier:
         sent: list[Op] = []
         answers: list[KernelError | None] = []
         for (kind, group), on in zip(groups, devices, strict=True):
-            known: list[Any] = group if index.keys() >= set(on) else _on_devices(group, on, index, failures)
+            known: list[Any] = group if index.keys() >= set(on) else _on_devices(group, index, failures)
             sent += known
             if kind is PutAddr:
                 self._delete_unmarked([op.key for op in known], index)
@@ -199,9 +194,9 @@ class Applier:
             else:
                 messages += self._noted(kind, known, index)
         answers += self._netlink.transact(messages)
-        taken: list[PutFdb] = []
         if answers.count(None) == len(sent):
             return
+        taken: list[PutFdb] = []
         for op, error in zip(sent, answers, strict=True):
             if error is None:
                 continue
@@ -293,16 +288,13 @@ class Applier:
         failures += [(ops[i], _about(ops[i], error)) for i, error in refused.items()]
 
 
-def _on_devices(ops: list[Op], on: Sequence[str], index: Index, failures: Failures) -> list[Op]:
+def _on_devices(ops: list[Op], index: Index, failures: Failures) -> list[Op]:
     """Return the ops whose device exists. On a missing device, a delete succeeds and any other op fails."""
-    known: list[Op] = []
-    for op, device in zip(ops, on, strict=True):
-        if device in index:
-            known.append(op)
-        elif not isinstance(op, Delete):
-            missing = KernelError("", errno=errno.ENODEV, words=f"device {device} does not exist")
-            failures.append((op, _about(op, missing)))
-    return known
+    for op in ops:
+        if op.device not in index and not isinstance(op, Delete):
+            words = f"device {op.device} does not exist"
+            failures.append((op, KernelError(kinds.text(op.named), errno=errno.ENODEV, words=words)))
+    return [op for op in ops if op.device in index]
 
 
 def _guards(op: Op, devices: Set[str]) -> bool:
@@ -325,4 +317,4 @@ def _is_gone(op: Op, error: KernelError) -> bool:
 
 
 def _about(op: Op, error: KernelError) -> KernelError:
-    return KernelError(kinds.text(op.named), error.hint, errno=error.errno, words=error.words)
+    return about(kinds.text(op.named), error)

@@ -8,8 +8,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence, Set
 from typing import Self
 
 from meshd.config import VXLAN_PORT
-from meshd.errors import KernelError
-from meshd.kernel import actual
+from meshd.kernel import actual, failures
 from meshd.kernel.apply import Applier, Failures
 from meshd.kernel.devices import peer_device, supported, vxlans
 from meshd.kernel.devices.bridging import Bridging
@@ -51,31 +50,24 @@ class Namespace:
 
     def __init__(self, vxlan_port: int = VXLAN_PORT) -> None:
         self._vxlan_port = vxlan_port
-        try:
+        with failures.converted("opening a netlink socket"):
             self._netlink = netlink.Netlink()
-        except OSError as error:
-            raise KernelError(
-                "opening a netlink socket", errno=error.errno or 0, words=error.strerror or str(error)
-            ) from None
-        # The netlink port id that the events of our own changes carry.
-        self.port_id = self._netlink.port_id
         self._echoes = OwnEvents()
-        self._echoes.port(self.port_id)
+        self._echoes.port(self._netlink.port_id)
         self._container_devices = ContainerDevices(self._netlink)
         self._links = Links(self._netlink, self._echoes, self._container_devices)
-        # Manages the devices of macvlan and ipvlan networks.
-        self.lan = Lan(self._netlink, self._container_devices)
-        # Manages the ports of operators' bridges.
-        self.bridging = Bridging(self._netlink)
+        self.lan = Lan(self._netlink, self._container_devices)  # the devices of macvlan and ipvlan networks
+        self.bridging = Bridging(self._netlink)  # the ports of operators' bridges
         self._table = names.table(vxlan_port)
         self._firewall = Firewall(self._echoes, self._table)
-        self._forward_accepts = ForwardAccepts(self._echoes, self._firewall.generation, self._table)
-        self._applier = Applier(
-            self._netlink, self._links, self._firewall, self._forward_accepts, self._echoes
-        )
-        self.names = NameServerAccess(self._firewall.generation, self._echoes, self._netlink)
-        self.packets = PacketWatch(self._firewall, self._echoes, self._table)
         self._conntrack = Conntrack()
+        generation = self._firewall.socket.generation
+        self._forward_accepts = ForwardAccepts(self._echoes, generation, self._table)
+        self._applier = Applier(
+            self._netlink, self._links, self._firewall, self._forward_accepts, self._echoes, self._conntrack
+        )
+        self.names = NameServerAccess(generation, self._echoes, self._netlink)
+        self.packets = PacketWatch(self._firewall, self._echoes, self._table)
         self._wireguard: Wireguard | None = None
         self._ahead: Prefetch | None = None
 
@@ -83,7 +75,6 @@ class Namespace:
         """Close the sockets. Kernel objects are left in place."""
         self._netlink.close()
         self._firewall.close()
-        self._applier.close()
         self._conntrack.close()
         if self._wireguard is not None:
             self._wireguard.close()
@@ -140,8 +131,7 @@ class Namespace:
 
     def delete_link(self, name: str) -> None:
         """Delete one of our devices, if it still exists. Raises KernelError."""
-        (error,) = self._links.delete([name])
-        if error is not None:
+        if error := failures.first(self._links.delete([name])):
             raise error
 
     def ends_at(self, pid: int, ifname: str, cluster_mark: str) -> list[str]:
@@ -183,7 +173,7 @@ class Namespace:
 
     def local_addresses(self) -> set[bytes]:
         """Return every address of this namespace, packed. Raises KernelError."""
-        return {seen.ip for seen in addresses.read(self._netlink)}
+        return addresses.local(self._netlink)
 
     def route_within(self, bridges: Set[str], ours: Set[str]) -> None:
         """Let the host route packets from each of ``bridges`` (internal networks) back into that bridge.
@@ -248,4 +238,4 @@ class Namespace:
 
         Use the result on the event loop's thread, and only one at a time. Raises KernelError.
         """
-        return Watch(self._echoes, own=own, port_id=self.port_id, table=self._table)
+        return Watch(self._echoes, own=own, port_id=self._netlink.port_id, table=self._table)

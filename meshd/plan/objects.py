@@ -7,15 +7,14 @@ Devices are identified by name, because a recreated device gets a new ifindex. F
 not tracked by the garbage collector (``gc=False``: see model.py).
 """
 
-from typing import Literal
+from typing import Literal, cast
 
 import msgspec
 
 from meshd.plan.elements import Element
 
 Where = Literal["self", "master"]
-"""An FDB entry belongs to the VXLAN device (``self``: MAC -> VTEP) or the bridge (``master``: MAC -> port).
-"""
+"""An FDB entry is the VXLAN device's (``self``: MAC -> VTEP) or the bridge's (``master``: MAC -> port)."""
 
 
 class Port(msgspec.Struct, frozen=True):
@@ -61,8 +60,7 @@ class Link(msgspec.Struct, frozen=True):
     name: str
     kind: LinkKind
     alias: str  # carries meshd's ownership mark
-    # 0 means any MTU is accepted, as for a LAN bridge, which takes its MTU from its ports.
-    mtu: int
+    mtu: int  # 0 means any MTU is accepted, as for a LAN bridge, which takes its MTU from its ports
     mac: bytes | None = None  # 6 bytes
     master: str | None = None
     port: Port | None = None
@@ -82,9 +80,9 @@ class Link(msgspec.Struct, frozen=True):
     mode: str | None = None  # the macvlan or ipvlan mode, as ip-link(8) names it
 
 
-def container_device(name: str, kind: LinkKind, alias: str) -> Link:
+def container_device(name: str, kind: str, alias: str) -> Link:
     """Return the Link that stands for an endpoint's macvlan or ipvlan device, in any namespace."""
-    return Link(name, kind, alias, mtu=0)
+    return Link(name, cast("LinkKind", kind), alias, mtu=0)
 
 
 def made_by_attach(link: Link) -> bool:
@@ -155,9 +153,7 @@ class NeighKey(msgspec.Struct, frozen=True, order=True, gc=False):
     ip: bytes  # packed
 
 
-FORWARD_ACCEPTS = 2
-"""How many accept rules meshd adds to another program's chain: one for each direction of its traffic.
-"""
+FORWARD_ACCEPTS = 2  # the accept rules that meshd adds to another program's chain: one for each direction
 
 
 class ForwardChain(msgspec.Struct, frozen=True, order=True):

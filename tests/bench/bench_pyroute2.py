@@ -73,7 +73,7 @@ def cases():
         (loopback,) = link.get([linkdump.get_request("lo")])
     yield (
         "decode an interface",
-        lambda: [linkdump.parse(loopback, 0, len(loopback)) for _ in MACS],
+        lambda: [linkdump.parse(loopback) for _ in MACS],
         lambda: [decode(ifinfmsg, loopback, "ifname", "mtu", "address", "af_spec") for _ in MACS],
     )
 

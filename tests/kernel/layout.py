@@ -116,9 +116,11 @@ def differences(actual, desired):
     return found
 
 
-def program(n, family=4):
-    """Bring up host ``n`` in the current namespace; return complaints."""
+def program(n, family=4, firewall=True):
+    """Bring up host ``n`` in the current namespace; return complaints. The firewall takes most of the time."""
     desired = kernel(n, family)
+    if not firewall:
+        desired.firewall, desired.elements = "", {}
     with Namespace() as namespace:
         failed = namespace.apply([op for op in put_all(desired) if isinstance(op, PutLink)])
         make_pair(namespace, host_end(n), names.peer(ENDPOINTS[n]), mac(n), MTU)

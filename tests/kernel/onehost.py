@@ -12,6 +12,7 @@ from meshd.plan import names
 from meshd.plan.changes.diff import diff
 from meshd.plan.desired import desired
 from meshd.plan.view import View
+from tests.kernel.iproute2 import ip_batch
 from tests.kernel.layout import make_pair
 
 ME, FRIEND = bytes([0xA1]) * 16, bytes([0xB2]) * 16
@@ -71,13 +72,15 @@ class Site:
         self.host, self.lan = make_netns(), make_netns()
         self.boxes = {n: make_netns() for n in (1, 2)}
         where = UNDERLAY[family]
-        self.host.run("ip", "link", "add", "u0", "type", "veth", "peer", "name", "u1", "netns", self.lan.name)
-        nodad = ["nodad"] if family == 6 else []
-        self.host.run("ip", "addr", "add", f"{where['here']}/{where['prefix']}", "dev", "u0", *nodad)
-        for who in ("friend", "stranger"):
-            self.lan.run("ip", "addr", "add", f"{where[who]}/{where['prefix']}", "dev", "u1", *nodad)
-        self.host.run("ip", "link", "set", "u0", "up")
-        self.lan.run("ip", "link", "set", "u1", "up")
+        nodad = "nodad" if family == 6 else ""
+        ip_batch(
+            self.host,
+            f"link add u0 type veth peer name u1 netns {self.lan.name}",
+            f"addr add {where['here']}/{where['prefix']} dev u0 {nodad}",
+            "link set u0 up",
+        )
+        others = (f"addr add {where[who]}/{where['prefix']} dev u1 {nodad}" for who in ("friend", "stranger"))
+        ip_batch(self.lan, *others, "link set u1 up")
         self.view = view(family, **more)
         self.bridge = names.bridge(NETWORK)
         self.kernel = self.host.call(Namespace)

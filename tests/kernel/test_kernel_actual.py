@@ -1,5 +1,7 @@
 """What a dump takes for ours, for foreign, and for the kernel's own."""
 
+import itertools
+
 import pytest
 import trio
 
@@ -9,6 +11,7 @@ from meshd.kernel.namespace import Namespace
 from meshd.kernel.rows import bymac
 from meshd.plan.changes.ops import DelRoute, PutAddr, PutFdb, PutNeigh, PutRoute
 from meshd.plan.objects import BROADCAST, Addr, Dump, FdbKey, FdbTarget, Finding, Kernel, NeighKey, Route
+from tests.kernel.iproute2 import ip_batch
 from tests.kernel.layout import (
     ALIAS,
     BRIDGE,
@@ -130,8 +133,8 @@ FOREIGN = {
     ("fdb", f"02:00:00:00:00:77 dev {VXLAN} master"): [
         f"bridge fdb add 02:00:00:00:00:77 dev {VXLAN} master static"
     ],
-    ("fdb", f"02:00:00:00:00:77 dev {VETH} master"): [
-        f"bridge fdb add 02:00:00:00:00:77 dev {VETH} master permanent"
+    ("fdb", f"02:00:00:00:00:78 dev {VETH} master"): [
+        f"bridge fdb add 02:00:00:00:00:78 dev {VETH} master permanent"
     ],
     ("neighbour", f"10.77.0.9 dev {BRIDGE} lladdr 02:00:00:00:00:77"): [
         f"ip neigh add 10.77.0.9 lladdr 02:00:00:00:00:77 dev {BRIDGE} nud permanent"
@@ -146,12 +149,11 @@ FOREIGN = {
 }
 
 
-@pytest.mark.parametrize("finding", FOREIGN, ids=" ".join)
-def test_what_others_put_on_our_devices_is_foreign_and_not_ours(host, finding):
-    for command in FOREIGN[finding]:
+def test_what_others_put_on_our_devices_is_foreign_and_not_ours(host):
+    for command in itertools.chain(*FOREIGN.values()):
         host.run(*command.split())
     found = dump(host)
-    assert [(f.object, f.what) for f in found.foreign] == [finding]
+    assert sorted((f.object, f.what) for f in found.foreign) == sorted(FOREIGN)
     assert differences(found.ours, kernel(0)) == []
 
 
@@ -167,15 +169,13 @@ NOBODYS = [
 ]
 
 
-@pytest.mark.parametrize("command", NOBODYS)
-def test_what_the_kernel_learns_and_what_others_do_elsewhere_does_not_count(host, command):
-    host.run("ip", "link", "add", "br9", "type", "bridge")
-    host.run("ip", "link", "add", "x0", "type", "veth", "peer", "name", "x1")
-    host.run("ip", "link", "set", "x0", "master", "br9")
-    host.run(*command.split())
-    found = dump(host)
-    assert found.foreign == []
-    assert differences(found.ours, kernel(0)) == []
+def test_what_the_kernel_learns_and_what_others_do_elsewhere_does_not_count(host):
+    ip_batch(host, "link add br9 type bridge", "link add x0 type veth peer name x1", "link set x0 master br9")
+    for command in NOBODYS:
+        host.run(*command.split())
+        found = dump(host)
+        assert found.foreign == [], command
+        assert differences(found.ours, kernel(0)) == [], command
 
 
 def test_another_clusters_devices_are_foreign(host):
@@ -209,8 +209,7 @@ def test_a_second_address_for_a_mac_is_foreign(host):
 
 def test_an_address_taken_over_from_somebody_becomes_ours(host):
     (v4, v6) = sorted(kernel(0).addrs, key=lambda addr: len(addr.ip))
-    host.run("ip", "addr", "replace", "10.99.0.1/24", "dev", BRIDGE)
-    host.run("ip", "addr", "replace", "fd99::1/64", "dev", BRIDGE)
+    ip_batch(host, f"addr replace 10.99.0.1/24 dev {BRIDGE}", f"addr replace fd99::1/64 dev {BRIDGE}")
     taken = [
         type(v4)(BRIDGE, b"\x0a\x63\x00\x01", 24),
         type(v6)(BRIDGE, b"\xfd\x99" + bytes(13) + b"\x01", 64),

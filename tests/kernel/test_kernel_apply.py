@@ -28,6 +28,7 @@ from meshd.plan.changes.ops import (
 )
 from meshd.plan.elements import element
 from meshd.plan.objects import Addr, FdbKey, FdbTarget, Kernel, NeighKey
+from tests.kernel.iproute2 import ip_batch
 from tests.kernel.layout import (
     BRIDGE,
     FIREWALL,
@@ -141,8 +142,7 @@ def kinds(*targets):
 
 
 def test_a_self_row_becomes_what_it_should_whatever_it_was(host):
-    host.run("ip", "nexthop", "add", "id", "5000", "via", "192.0.2.66", "fdb")
-    host.run("ip", "nexthop", "add", "id", "5001", "group", "5000", "fdb")
+    ip_batch(host, "nexthop add id 5000 via 192.0.2.66 fdb", "nexthop add id 5001 group 5000 fdb")
     group = FdbTarget(nhid=5001)
     for put in kinds(DST, FdbTarget(dst=ip("192.0.2.8")), group, DST, group, group):
         assert apply(host, put) == []

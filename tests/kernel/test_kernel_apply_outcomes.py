@@ -36,7 +36,7 @@ class Rig(Scripted):
         self.firewall.learned = lambda _: {}
         self.echoes, self.sends, self.filled, self.answers = OwnEvents(), [], [], []
         self.echoes.listens, self.echoes.fill = True, self.filled.append
-        self.applier = Applier(self, self.links, self.firewall, self.accepts, self.echoes)
+        self.applier = Applier(self, self.links, self.firewall, self.accepts, self.echoes, Conntrack())
 
     def transact(self, messages):
         assert self.echoes.at_work

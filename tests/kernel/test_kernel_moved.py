@@ -18,6 +18,7 @@ from meshd.plan.changes.kernelcache import KernelCache
 from meshd.plan.changes.ops import DelElement, MoveFdb, PutElement
 from meshd.plan.desired import desired
 from meshd.plan.objects import FdbKey, FdbTarget
+from tests.kernel.iproute2 import ip_batch
 from tests.kernel.layout import make_pair
 from tests.plan_world import BLUE, MARK, OVERLAY, A, B, World, facts, id_of, ip4
 
@@ -73,8 +74,7 @@ def pair(make_netns):
         "ip", "link", "add", "eth0", "type", "veth", "peer", "name", "eth0", "netns", spaces[1].name
     )
     for n, space in enumerate(spaces):
-        space.run("ip", "link", "set", "eth0", "up")
-        space.run("ip", "addr", "add", f"192.0.2.{n + 1}/24", "dev", "eth0")
+        ip_batch(space, "link set eth0 up", f"addr add 192.0.2.{n + 1}/24 dev eth0")
     world = World()
     world.networks[BLUE] = OVERLAY
     world.endpoint("web", BLUE, A, ADDRESS[A])

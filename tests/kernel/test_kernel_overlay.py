@@ -16,6 +16,7 @@ from meshd.plan.changes.ops import DelElement, MoveFdb, PutElement, PutFdb, PutL
 from meshd.plan.elements import element
 from meshd.plan.objects import FdbKey, FdbTarget, Link, NeighKey, Port
 from tests.kernel import layout
+from tests.kernel.iproute2 import ip_batch
 from tests.kernel.layout import (
     ALIAS,
     BRIDGE,
@@ -83,9 +84,12 @@ class Cluster:
         one, two = self.hosts
         one.run("ip", "link", "add", "eth0", "type", "veth", "peer", "name", "eth0", "netns", two.name)
         for n, host in enumerate(self.hosts):
-            host.run("ip", "link", "set", "eth0", "up")
-            host.run("ip", "addr", "add", f"192.0.2.{n + 1}/24", "dev", "eth0")
-            host.run("ip", "addr", "add", f"2001:db8::{n + 1}/64", "dev", "eth0", "nodad")
+            ip_batch(
+                host,
+                "link set eth0 up",
+                f"addr add 192.0.2.{n + 1}/24 dev eth0",
+                f"addr add 2001:db8::{n + 1}/64 dev eth0 nodad",
+            )
         for n, host in enumerate(self.hosts):
             assert run_program(host, n, family) == []
             self.plug_in(n, names.peer(ENDPOINTS[n]), self.containers[n], ADDRESSES[n])

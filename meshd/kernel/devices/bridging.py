@@ -91,13 +91,8 @@ class Bridging:
         if card is None or bridge is None:
             missing = move.bridge if bridge is None else move.card
             raise KernelError(f"device {missing} does not exist; nothing was changed", errno=errno.ENODEV)
-        lost = (
-            configuration.aged(configuration.unpack(move.configuration), move.elapsed_s)
-            if move.restore
-            else []
-        )
-        source = Device(move.index, move.card)
-        lost = [configuration.of(thing, source, card) for thing in lost]
+        had = configuration.aged(configuration.unpack(move.configuration), move.elapsed_s)
+        lost = [configuration.of(thing, Device(move.index, move.card), card) for thing in had if move.restore]
         target = Device(bridge.ifindex, move.bridge)
         portmove.join(self._netlink, card, target, move.mac, lost, queue=bridge.txqueuelen)
 
@@ -110,24 +105,17 @@ class Bridging:
         card, bridge = self._device(move.card), self._device(move.bridge)
         if card is None:
             return []  # the NIC was unplugged, so there is nothing to configure
-        theirs = {configuration.key(thing) for thing in configuration.unpack(move.others)}
-        stays = {configuration.key(thing) for thing in configuration.unpack(move.before)} | theirs
+        theirs, before = configuration.unpack(move.others), configuration.unpack(move.before)
         had = configuration.aged(configuration.unpack(move.configuration), move.elapsed_s)
-        mine = {configuration.key(thing) for thing in had}
         now = configuration.read(self._netlink, bridge.number) if bridge is not None else []
-        moving = [
-            thing
-            for thing in now
-            if configuration.key(thing) in mine - theirs
-            or (not move.others and configuration.key(thing) not in stays)
-        ]
-        there = {
-            configuration.key(thing) for thing in [*now, *configuration.read(self._netlink, card.number)]
-        }
-        lost = [thing for thing in had if configuration.key(thing) not in there] if move.restore else []
-        return portmove.leave(
-            self._netlink, card, bridge, move.mac, moving, lost, Device(move.index, move.card)
-        )
+        # The NIC takes what only it brought. The last port also takes what the bridge has gained since.
+        mine = configuration.keys(configuration.without(had, theirs))
+        gained = configuration.keys([] if move.others else configuration.without(now, before))
+        moving = [thing for thing in now if configuration.key(thing) in mine | gained]
+        there = [*now, *configuration.read(self._netlink, card.number)]
+        lost = configuration.without(had, there) if move.restore else []
+        source = Device(move.index, move.card)
+        return portmove.leave(self._netlink, card, bridge, move.mac, moving, lost, source)
 
     def _device(self, name: str) -> Device | None:
         seen = linkdump.get(self._netlink, name)

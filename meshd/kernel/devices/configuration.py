@@ -14,56 +14,50 @@ Layouts: linux/rtnetlink.h, if_addr.h, nexthop.h, neighbour.h.
 import ipaddress
 import socket
 import struct
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from typing import NamedTuple
 
 from meshd.errors import KernelError
 from meshd.kernel.netlink import frames, netlink
-from meshd.kernel.rows import hostroutes
-from meshd.kernel.rows.hostroutes import HOP, RTMSG
+from meshd.kernel.rows import addresses, hostroutes, nexthops, rows
+from meshd.kernel.rows.addresses import IFA_ADDRESS, IFA_CACHEINFO, IFA_FLAGS, IFA_LOCAL, IFADDRMSG
+from meshd.kernel.rows.hostroutes import HOP, RTA_DST, RTA_GATEWAY, RTA_MULTIPATH, RTA_OIF, RTA_TABLE, RTMSG
+from meshd.kernel.rows.nexthops import NHA_ID, NHMSG
+from meshd.kernel.rows.rows import NDA_DST, NDA_LLADDR, NDMSG, NUD_PERMANENT
 
-NEWADDR, DELADDR, GETADDR = 20, 21, 22
-NEWROUTE, DELROUTE, GETROUTE = 24, 25, 26
-NEWNEIGH, DELNEIGH, GETNEIGH = 28, 29, 30
-NEWNEXTHOP, GETNEXTHOP = 104, 106
+NEWADDR, NEWROUTE = addresses.RTM_NEWADDR, hostroutes.RTM_NEWROUTE
+NEWNEIGH, NEWNEXTHOP = rows.RTM_NEWNEIGH, nexthops.RTM_NEWNEXTHOP
 
-IFA_ADDRESS, IFA_LOCAL, IFA_LABEL, IFA_BROADCAST, IFA_CACHEINFO, IFA_FLAGS = 1, 2, 3, 4, 6, 8
-IFA_RT_PRIORITY, IFA_PROTO = 9, 11
-IFA_F_NODAD, IFA_F_OPTIMISTIC, IFA_F_TENTATIVE, IFA_F_MANAGETEMPADDR = 0x02, 0x04, 0x40, 0x100
+IFA_LABEL, IFA_BROADCAST, IFA_RT_PRIORITY, IFA_F_MANAGETEMPADDR = 3, 4, 9, 0x100
 # The flags that user space may set: HOMEADDRESS, MANAGETEMPADDR, NOPREFIXROUTE, MCAUTOJOIN.
 IFA_F_KEPT = 0x10 | IFA_F_MANAGETEMPADDR | 0x200 | 0x400
 FOREVER = 0xFFFFFFFF
 LABEL_MAX_CHARS = 15
 
-RTA_DST, RTA_SRC, RTA_OIF, RTA_GATEWAY, RTA_PRIORITY, RTA_PREFSRC = 1, 2, 4, 5, 6, 7
-RTA_METRICS, RTA_MULTIPATH = 8, 9
-RTA_FLOW, RTA_CACHEINFO, RTA_TABLE, RTA_VIA, RTA_PREF, RTA_ENCAP_TYPE, RTA_ENCAP = 11, 12, 15, 18, 20, 21, 22
-RTA_EXPIRES, RTA_TTL_PROPAGATE, RTA_NH_ID = 23, 26, 30
-RT_TABLE_LOCAL, RTPROT_KERNEL, RTM_F_CLONED, RTNH_F_ONLINK = 255, 2, 0x200, 4
-RTN_LOCAL, RTPROT_RA = 2, 9
+RTA_SRC, RTA_METRICS, RTA_FLOW, RTA_CACHEINFO, RTA_VIA, RTA_PREF = 2, 8, 11, 12, 18, 20
+RTA_ENCAP_TYPE, RTA_ENCAP, RTA_EXPIRES, RTA_TTL_PROPAGATE, RTA_NH_ID = 21, 22, 23, 26, 30
+RT_TABLE_LOCAL, RTN_LOCAL, RTM_F_CLONED, RTNH_F_ONLINK = 255, 2, 0x200, 4
 CLOCK_TICKS_A_S = 100  # USER_HZ, the unit of rta_expires
 
-NDA_DST, NDA_LLADDR, NDA_IFINDEX, NDA_PROTOCOL, NUD_PERMANENT = 1, 2, 8, 12, 0x80
-NUD_STALE, NUD_LEARNT = 0x04, 0x02 | 0x04 | 0x08 | 0x10  # NUD_LEARNT: REACHABLE|STALE|DELAY|PROBE
+NDA_IFINDEX, NDA_PROTOCOL = 8, 12
 NTF_ROUTER, NTF_KEPT = 0x80, 0x10 | 0x80  # NTF_KEPT, the flags that are copied: EXT_LEARNED, ROUTER
-NHA_ID, NHA_OIF, NHA_GATEWAY, NHA_ENCAP_TYPE, NHA_ENCAP, NHA_FDB = 1, 5, 6, 7, 8, 11
+NHA_OIF, NHA_GATEWAY, NHA_ENCAP_TYPE, NHA_ENCAP = 5, 6, 7, 8
 
-_ADDR = struct.Struct("=BBBBi")  # family, prefix length, flags, scope, ifindex
-_NEIGH = struct.Struct("=BxxxiHBB")  # family, ifindex, state, flags, type
-_NEXTHOP = struct.Struct("=BBBBI")  # family, scope, protocol, reserved, flags
 _U32 = struct.Struct("=I")
 _LIFETIMES = struct.Struct("=IIII")  # preferred, valid, and two timestamps
 _ROUTE_CACHE = struct.Struct("=IIi")  # references, last use, expires
 
-_HEADS = {NEWADDR: _ADDR, NEWROUTE: RTMSG, NEWNEIGH: _NEIGH, NEWNEXTHOP: _NEXTHOP}
+_HEADS = {NEWADDR: IFADDRMSG, NEWROUTE: RTMSG, NEWNEIGH: NDMSG, NEWNEXTHOP: NHMSG}
 _KEPT = {
     NEWADDR: (
         IFA_ADDRESS, IFA_LOCAL, IFA_LABEL, IFA_BROADCAST, IFA_CACHEINFO, IFA_FLAGS, IFA_RT_PRIORITY,
-        IFA_PROTO,
+        addresses.IFA_PROTO,
     ),
     NEWROUTE: (
-        RTA_DST, RTA_SRC, RTA_OIF, RTA_GATEWAY, RTA_PRIORITY, RTA_PREFSRC, RTA_METRICS, RTA_MULTIPATH,
-        RTA_FLOW, RTA_TABLE, RTA_VIA, RTA_PREF, RTA_ENCAP_TYPE, RTA_ENCAP, RTA_EXPIRES, RTA_TTL_PROPAGATE,
+        RTA_DST, RTA_SRC, RTA_OIF, RTA_GATEWAY, hostroutes.RTA_PRIORITY, hostroutes.RTA_PREFSRC, RTA_METRICS,
+        RTA_MULTIPATH, RTA_FLOW, RTA_TABLE, RTA_VIA, RTA_PREF, RTA_ENCAP_TYPE, RTA_ENCAP, RTA_EXPIRES,
+        RTA_TTL_PROPAGATE,
     ),
     NEWNEIGH: (NDA_DST, NDA_LLADDR, NDA_PROTOCOL),
     NEWNEXTHOP: (NHA_ID, NHA_OIF, NHA_GATEWAY, NHA_ENCAP_TYPE, NHA_ENCAP),
@@ -80,90 +74,58 @@ class Device(NamedTuple):
 class ConfigItem(NamedTuple):
     """One configuration item: an address, route, nexthop object or neighbour."""
 
-    # The type of the netlink message that creates the item, such as NEWADDR.
-    kind: int
-    # The fields of the netlink message's fixed header, such as struct ifaddrmsg.
-    head: tuple[int, ...]
-    # The attributes that define the item.
-    attrs: tuple[tuple[int, bytes], ...]
+    kind: int  # the type of the netlink message that creates the item, such as NEWADDR
+    head: tuple[int, ...]  # the fields of the message's fixed header, such as struct ifaddrmsg
+    attrs: tuple[tuple[int, bytes], ...]  # the attributes that define the item
 
     def get(self, attribute: int) -> bytes:
         """Return an attribute's value, or b"" if it is absent."""
         return dict(self.attrs).get(attribute, b"")
 
 
-Key = tuple[object, ...]
-_Said = tuple[int, tuple[int, ...], dict[int, bytes]]
+def _dump(link: netlink.Netlink, kind: int, selection: bytes) -> Iterator[frames.Parsed]:
+    """Dump the items of one kind. The type of a dump request is that of the kind's NEW message plus 2."""
+    return frames.parse(link.dump(frames.request(kind + 2, 0, selection)), kind, _HEADS[kind])
 
 
-def _dump(link: netlink.Netlink, request: bytes) -> Iterator[_Said]:
-    """Send a dump request, and yield each message's type, header and attributes. Raises KernelError."""
-    for chunk in link.dump(request):
-        yield from _messages(chunk)
+def _routes_on(link: netlink.Netlink, family: int, index: int) -> Iterator[frames.Parsed]:
+    return _dump(link, NEWROUTE, hostroutes.header(family) + frames.u32(RTA_OIF, index))
 
 
-def _messages(chunk: bytes) -> Iterator[_Said]:
-    for kind, _, start, end in frames.split(chunk):
-        if kind in _HEADS:
-            head, body = _HEADS[kind], start + frames.HEADER_BYTES
-            yield kind, head.unpack_from(chunk, body), frames.attributes(chunk, body + head.size, end)
+def _neighbours_on(link: netlink.Netlink, index: int, states: int) -> Iterator[frames.Parsed]:
+    for head, said in _dump(link, NEWNEIGH, bytes(NDMSG.size) + frames.u32(NDA_IFINDEX, index)):
+        family, ifindex, state, _, _ = head
+        if ifindex == index and state & states and family in (socket.AF_INET, socket.AF_INET6):
+            yield head, said
 
 
 def read(link: netlink.Netlink, index: int) -> list[ConfigItem]:
     """Read a device's configuration, addresses first. Raises KernelError."""
-    u32 = _U32.pack(index)
-    requests = [frames.request(GETADDR, 0, _ADDR.pack(0, 0, 0, 0, index))]
-    requests += [_routes_request(family, index) for family in (socket.AF_INET, socket.AF_INET6)]
-    requests.append(frames.request(GETNEXTHOP, 0, _NEXTHOP.pack(*[0] * 5) + frames.attribute(NHA_OIF, u32)))
-    requests.append(frames.request(GETNEIGH, 0, _NEIGH.pack(*[0] * 5) + frames.attribute(NDA_IFINDEX, u32)))
-    found: list[ConfigItem] = []
-    for request in requests:
-        try:
-            found += [
-                thing
-                for kind, head, said in _dump(link, request)
-                for thing in _READERS[kind](head, said, index)
-            ]
-        except KernelError:
-            if frames.HEADER.unpack_from(request)[1] != GETNEXTHOP:  # nexthop objects need Linux 5.3
-                raise
+    held = _dump(link, NEWADDR, IFADDRMSG.pack(0, 0, 0, 0, index))
+    found = [_thing(NEWADDR, head, said) for head, said in held if head[4] == index]
+    for version in (socket.AF_INET, socket.AF_INET6):
+        for head, said in _routes_on(link, version, index):
+            found += _route(head, said, index)
+    with suppress(KernelError):  # nexthop objects need Linux 5.3
+        selection = bytes(NHMSG.size) + frames.u32(NHA_OIF, index)
+        for (family, _, protocol, _, flags), said in _dump(link, NEWNEXTHOP, selection):
+            if said.get(NHA_OIF) == _U32.pack(index) and nexthops.NHA_FDB not in said:
+                found.append(_thing(NEWNEXTHOP, (family, 0, protocol, 0, flags & RTNH_F_ONLINK), said))
+    for (family, _, _, flags, kind), said in _neighbours_on(link, index, NUD_PERMANENT):
+        dst = said.get(NDA_DST, b"")
+        if len(dst) in (4, 16) and not ipaddress.ip_address(dst).is_multicast:
+            found.append(_thing(NEWNEIGH, (family, 0, NUD_PERMANENT, flags & NTF_KEPT, kind), said))
     return found
 
 
-def _routes_request(family: int, index: int) -> bytes:
-    return frames.request(
-        GETROUTE, 0, RTMSG.pack(family, *[0] * 8) + frames.attribute(RTA_OIF, _U32.pack(index))
-    )
-
-
-def _address(head: tuple[int, ...], said: dict[int, bytes], index: int) -> Iterator[ConfigItem]:
-    if head[4] == index:
-        yield _thing(NEWADDR, head, said)
-
-
-def _neighbour(head: tuple[int, ...], said: dict[int, bytes], index: int) -> Iterator[ConfigItem]:
-    family, ifindex, state, flags, kind = head
-    dst = said.get(NDA_DST, b"")
-    if ifindex != index or not state & NUD_PERMANENT or family not in (socket.AF_INET, socket.AF_INET6):
-        return
-    if len(dst) in (4, 16) and not ipaddress.ip_address(dst).is_multicast:
-        yield _thing(NEWNEIGH, (family, 0, NUD_PERMANENT, flags & NTF_KEPT, kind), said)
-
-
-def _nexthop(head: tuple[int, ...], said: dict[int, bytes], index: int) -> Iterator[ConfigItem]:
-    if said.get(NHA_OIF) == _U32.pack(index) and NHA_FDB not in said:
-        family, _, protocol, _, flags = head
-        yield _thing(NEWNEXTHOP, (family, 0, protocol, 0, flags & RTNH_F_ONLINK), said)
-
-
 def _route(head: tuple[int, ...], said: dict[int, bytes], index: int) -> Iterator[ConfigItem]:
-    family, *_, flags = head
-    protocol = head[5]
-    table = _U32.unpack(said[RTA_TABLE])[0] if RTA_TABLE in said else head[4]
-    if flags & RTM_F_CLONED or RTA_NH_ID in said or (table == RT_TABLE_LOCAL and protocol == RTPROT_KERNEL):
+    family, _, _, _, table, protocol, _, _, flags = head
+    table = frames.number(said.get(RTA_TABLE)) or table
+    automatic = table == RT_TABLE_LOCAL and protocol == hostroutes.RTPROT_KERNEL
+    if flags & RTM_F_CLONED or automatic or RTA_NH_ID in said:
         return  # a route that uses a nexthop object moves with that object
     head = (*head[:8], flags & RTNH_F_ONLINK)
-    if RTA_CACHEINFO in said and len(said[RTA_CACHEINFO]) >= _ROUTE_CACHE.size:
+    if len(said.get(RTA_CACHEINFO, b"")) >= _ROUTE_CACHE.size:
         _, _, expires = _ROUTE_CACHE.unpack_from(said[RTA_CACHEINFO])
         if expires > 0:
             said = {**said, RTA_EXPIRES: _U32.pack(max(1, expires // CLOCK_TICKS_A_S))}
@@ -173,21 +135,9 @@ def _route(head: tuple[int, ...], said: dict[int, bytes], index: int) -> Iterato
         return
     hops = list(_hops(said[RTA_MULTIPATH]))
     ours = [hop for hop in hops if hop[2] == index]
-    if not ours:
-        return
-    if family == socket.AF_INET:  # IPv4 has one route with all hops; IPv6 has one route per hop
-        yield _thing(NEWROUTE, head, {**said, RTA_MULTIPATH: _pack_hops(hops)})
-        return
-    for hop in ours:
-        yield _thing(NEWROUTE, head, {**said, RTA_MULTIPATH: _pack_hops([hop])})
-
-
-_READERS: dict[int, Callable[[tuple[int, ...], dict[int, bytes], int], Iterator[ConfigItem]]] = {
-    NEWADDR: _address,
-    NEWROUTE: _route,
-    NEWNEIGH: _neighbour,
-    NEWNEXTHOP: _nexthop,
-}
+    # IPv4 has one route with all hops; IPv6 has one route per hop.
+    for some in [hops] if ours and family == socket.AF_INET else [[hop] for hop in ours]:
+        yield _thing(NEWROUTE, head, {**said, RTA_MULTIPATH: _pack_hops(some)})
 
 
 def _thing(kind: int, head: tuple[int, ...], said: dict[int, bytes]) -> ConfigItem:
@@ -213,7 +163,7 @@ def _moved_hops(paths: bytes, source: Device, target: Device) -> bytes:
     )
 
 
-def key(thing: ConfigItem) -> Key:
+def key(thing: ConfigItem) -> tuple[object, ...]:
     """Return a key that identifies an item regardless of its device and of fields that change over time."""
     if thing.kind == NEWADDR:
         return NEWADDR, thing.head[1], address_of(thing)
@@ -222,7 +172,7 @@ def key(thing: ConfigItem) -> Key:
     if thing.kind == NEWNEXTHOP:
         return NEWNEXTHOP, thing.get(NHA_ID)
     ways = tuple(attrs for _, _, _, attrs in _hops(thing.get(RTA_MULTIPATH)))
-    what = tuple(map(thing.get, (RTA_DST, RTA_SRC, RTA_TABLE, RTA_PRIORITY, RTA_GATEWAY, RTA_VIA)))
+    what = tuple(map(thing.get, (RTA_DST, RTA_SRC, RTA_TABLE, hostroutes.RTA_PRIORITY, RTA_GATEWAY, RTA_VIA)))
     return NEWROUTE, thing.head[:4], thing.head[7], what, ways
 
 
@@ -232,6 +182,17 @@ def is_link_local(thing: ConfigItem) -> bool:
         return False
     ip = thing.get(IFA_ADDRESS) if thing.kind == NEWADDR else thing.get(RTA_DST)
     return len(ip) == 16 and ip[0] == 0xFE and ip[1] & 0xC0 == 0x80
+
+
+def keys(things: Iterable[ConfigItem]) -> set[tuple[object, ...]]:
+    """Return the ``key`` of each item."""
+    return set(map(key, things))
+
+
+def without(things: Iterable[ConfigItem], others: Iterable[ConfigItem]) -> list[ConfigItem]:
+    """Return those of ``things`` that are not among ``others``, comparing them by ``key``."""
+    known = keys(others)
+    return [thing for thing in things if key(thing) not in known]
 
 
 def ordered(things: Iterable[ConfigItem]) -> list[ConfigItem]:
@@ -253,8 +214,8 @@ def local_v6(link: netlink.Netlink, index: int) -> set[bytes]:
     """Return the packed IPv6 addresses of a device that have a local route, and so can receive packets."""
     return {
         said.get(RTA_DST, b"")
-        for kind, head, said in _dump(link, _routes_request(socket.AF_INET6, index))
-        if kind == NEWROUTE and head[7] == RTN_LOCAL and said.get(RTA_OIF) == _U32.pack(index)
+        for head, said in _routes_on(link, socket.AF_INET6, index)
+        if head[7] == RTN_LOCAL and said.get(RTA_OIF) == _U32.pack(index)
     }
 
 
@@ -265,13 +226,9 @@ def neighbours(link: netlink.Netlink, index: int) -> list[ConfigItem]:
     verifies it.
     """
     found = []
-    request = frames.request(
-        GETNEIGH, 0, _NEIGH.pack(*[0] * 5) + frames.attribute(NDA_IFINDEX, _U32.pack(index))
-    )
-    for kind, (family, ifindex, state, flags, sort), said in _dump(link, request):
-        if ifindex == index and state & NUD_LEARNT and family in (socket.AF_INET, socket.AF_INET6):
-            attrs = tuple((at, said[at]) for at in (NDA_DST, NDA_LLADDR) if at in said)
-            found.append(ConfigItem(kind, (family, 0, NUD_STALE, flags & NTF_ROUTER, sort), attrs))
+    for (family, _, _, flags, kind), said in _neighbours_on(link, index, rows.NUD_ANSWERED):
+        attrs = tuple((at, said[at]) for at in (NDA_DST, NDA_LLADDR) if at in said)
+        found.append(ConfigItem(NEWNEIGH, (family, 0, rows.NUD_STALE, flags & NTF_ROUTER, kind), attrs))
     return found
 
 
@@ -310,18 +267,20 @@ def _put_address(thing: ConfigItem, source: Device, target: Device) -> bytes:
     """
     attrs = dict(thing.attrs)
     family, prefix, low_flags, scope, _ = thing.head
-    said = _U32.unpack(attrs[IFA_FLAGS])[0] if IFA_FLAGS in attrs else low_flags
+    said = frames.number(attrs[IFA_FLAGS]) if IFA_FLAGS in attrs else low_flags
     flags = said & IFA_F_KEPT
-    if family == socket.AF_INET6 and (not said & IFA_F_TENTATIVE or said & IFA_F_OPTIMISTIC):
-        flags |= IFA_F_NODAD
+    if family == socket.AF_INET6 and (
+        not said & addresses.IFA_F_TENTATIVE or said & addresses.IFA_F_OPTIMISTIC
+    ):
+        flags |= addresses.IFA_F_NODAD
     attrs[IFA_FLAGS] = _U32.pack(flags)
     if IFA_LABEL in attrs:
-        label = attrs[IFA_LABEL].rstrip(b"\0").decode(errors="replace")
+        label = frames.text(attrs[IFA_LABEL])
         if label == source.name or label.startswith(f"{source.name}:"):
             moved = target.name + label[len(source.name) :]
             label = moved if len(moved) <= LABEL_MAX_CHARS else target.name
         attrs[IFA_LABEL] = label.encode() + b"\0"
-    body = _ADDR.pack(family, prefix, 0, scope, target.number)
+    body = IFADDRMSG.pack(family, prefix, 0, scope, target.number)
     return frames.request(NEWADDR, frames.CREATE | frames.REPLACE, body + _join(attrs))
 
 
@@ -329,12 +288,11 @@ def _drop(thing: ConfigItem, device: Device) -> bytes:
     if thing.kind == NEWADDR:
         family, prefix, _, scope, _ = thing.head
         attrs = {at: value for at, value in thing.attrs if at in (IFA_ADDRESS, IFA_LOCAL)}
-        return frames.request(DELADDR, 0, _ADDR.pack(family, prefix, 0, scope, device.number) + _join(attrs))
+        body = IFADDRMSG.pack(family, prefix, 0, scope, device.number) + _join(attrs)
+        return frames.request(addresses.RTM_DELADDR, 0, body)
     if thing.kind == NEWNEIGH:
-        family = thing.head[0]
-        body = _NEIGH.pack(family, device.number, 0, 0, 0) + frames.attribute(NDA_DST, thing.get(NDA_DST))
-        return frames.request(DELNEIGH, 0, body)
-    return _message(thing, DELROUTE, 0, device, device)
+        return rows.neigh_request(rows.RTM_DELNEIGH, device.number, thing.get(NDA_DST))
+    return _message(thing, hostroutes.RTM_DELROUTE, 0, device, device)
 
 
 def _message(thing: ConfigItem, kind: int, flags: int, source: Device, target: Device) -> bytes:
@@ -352,7 +310,7 @@ def _message(thing: ConfigItem, kind: int, flags: int, source: Device, target: D
             attrs[RTA_OIF] = _U32.pack(target.number)
         if RTA_MULTIPATH in attrs:
             attrs[RTA_MULTIPATH] = _moved_hops(attrs[RTA_MULTIPATH], source, target)
-        if kind == DELROUTE:
+        if kind == hostroutes.RTM_DELROUTE:
             attrs.pop(RTA_EXPIRES, None)
     return frames.request(kind, flags, _HEADS[thing.kind].pack(*head) + _join(attrs))
 
@@ -396,15 +354,14 @@ def leased(things: Iterable[ConfigItem]) -> list[str]:
 def advertised(things: Iterable[ConfigItem]) -> bool:
     """Return whether any route or address depends on continuing to receive router advertisements."""
     return any(
-        thing.head[5] == RTPROT_RA if thing.kind == NEWROUTE else is_v6_address(thing) and _is_autoconf(thing)
+        thing.head[5] == hostroutes.RTPROT_RA if thing.kind == NEWROUTE else _is_autoconf(thing)
         for thing in things
     )
 
 
 def _is_autoconf(address: ConfigItem) -> bool:
     """Return whether the kernel generated an address from an advertised prefix (SLAAC)."""
-    flags = address.get(IFA_FLAGS)
-    return bool(flags) and bool(_U32.unpack(flags)[0] & IFA_F_MANAGETEMPADDR)
+    return is_v6_address(address) and bool(frames.number(address.get(IFA_FLAGS)) & IFA_F_MANAGETEMPADDR)
 
 
 def of(thing: ConfigItem, source: Device, target: Device) -> ConfigItem:
@@ -425,7 +382,12 @@ def pack(things: Iterable[ConfigItem]) -> bytes:
 
 def unpack(data: bytes) -> list[ConfigItem]:
     """Decode the output of ``pack``."""
-    return [_thing(kind, head, said) for kind, head, said in _messages(data)]
+    return [
+        _thing(kind, head, said)
+        for kind, _, start, end in frames.split(data)
+        if kind in _HEADS
+        for head, said in frames.parse([data[start:end]], kind, _HEADS[kind])
+    ]
 
 
 def text(thing: ConfigItem) -> str:
@@ -435,7 +397,6 @@ def text(thing: ConfigItem) -> str:
     if thing.kind == NEWNEIGH:
         return f"neighbour {ipaddress.ip_address(thing.get(NDA_DST))}"
     if thing.kind == NEWNEXTHOP:
-        return f"nexthop id {_U32.unpack(thing.get(NHA_ID))[0]}"
+        return f"nexthop id {frames.number(thing.get(NHA_ID))}"
     dst = f"{ipaddress.ip_address(thing.get(RTA_DST))}/{thing.head[1]}" if thing.get(RTA_DST) else "default"
-    table = _U32.unpack(thing.get(RTA_TABLE))[0] if thing.get(RTA_TABLE) else thing.head[4]
-    return f"route {dst} table {table}"
+    return f"route {dst} table {frames.number(thing.get(RTA_TABLE)) or thing.head[4]}"

@@ -31,8 +31,7 @@ class ContainerDevices:
     def __init__(self, link: netlink.Netlink) -> None:
         self._netlink = link
         self._any = True
-        # Where the last ``look`` found each container device: its name in the desired state -> (nsid,
-        # ifindex).
+        # The (nsid, ifindex) at which the last ``look`` found each device, by its name in the desired state.
         self.found: dict[str, tuple[int, int]] = {}
 
     def expected(self) -> None:
@@ -50,10 +49,7 @@ class ContainerDevices:
             return []
         container_devices: list[LinkInfo] = []
         for nsid in nsids.known(self._netlink):
-            try:
-                there = linkdump.read(self._netlink, lanlinks.get_there(0, nsid))
-            except KernelError:
-                continue  # the namespace was just destroyed, or we may not read it
+            there = nsids.devices(self._netlink, nsid)
             named = [(name, seen) for seen in there if (name := container_device_name(seen)) is not None]
             own = nsids.own(self._netlink) if named else None
             for name, seen in named:
@@ -89,13 +85,13 @@ class ContainerDevices:
         KernelError.
         """
         nsid = nsids.of_process(self._netlink, pid)
-        ends = linkdump.read(self._netlink, linkdump.dump_kind("veth"))
+        ends = linkdump.read(self._netlink, linkdump.dump_request("veth"))
         there = [end for end in ends if end.elsewhere and end.nsid == nsid and end.alias.startswith(head)]
         others = self._netlink.get([lanlinks.get_there(end.peer, nsid) for end in there])
         return [
             end.name
             for end, other in zip(there, others, strict=True)
-            if isinstance(other, bytes) and linkdump.parse(other, 0, len(other)).name == ifname
+            if isinstance(other, bytes) and linkdump.parse(other).name == ifname
         ]
 
     def ended(self, ends: Mapping[str, int]) -> set[str]:
@@ -129,7 +125,4 @@ class ContainerDevices:
             return False
         nsid, index = self.found[name]
         (answer,) = self._netlink.get([lanlinks.get_there(index, nsid)])
-        return (
-            isinstance(answer, bytes)
-            and container_device_name(linkdump.parse(answer, 0, len(answer))) == name
-        )
+        return isinstance(answer, bytes) and container_device_name(linkdump.parse(answer)) == name

@@ -2,8 +2,6 @@
 
 The daemon never enters the namespace. A short-lived root process, the CNI executable or `meshctl attach`,
 sends the messages one by one (cli/meshcni/plugin.py).
-
-Layouts: linux/if_link.h, linux/if_addr.h, linux/rtnetlink.h, linux/fib_rules.h.
 """
 
 import ipaddress
@@ -16,17 +14,13 @@ from meshd.errors import BadRequest
 from meshd.kernel.devices import linkdump, linkwrite, shaping
 from meshd.kernel.devices.linkdump import IFF_UP, IFLA_ADDRESS, RTM_NEWLINK
 from meshd.kernel.netlink import frames
-from meshd.kernel.rows import addresses, hostroutes
-from meshd.kernel.rows.addresses import SCOPE_GLOBAL, SCOPE_LINK
+from meshd.kernel.rows import addresses, hostroutes, rules
+from meshd.kernel.rows.rules import RTM_DELRULE, RTM_NEWRULE
 from meshd.plan import names
+from meshd.plan.objects import Addr
 from meshd.plan.source_routing import Rule, Way
 
-RTM_NEWRULE, RTM_DELRULE = 32, 33
 IFLA_NET_NS_FD = 28
-FRA_SRC, FRA_PRIORITY, FRA_SUPPRESS_PREFIXLEN, FRA_TABLE, FRA_IP_PROTO, FRA_SPORT_RANGE = 2, 6, 14, 15, 22, 23
-FRA_DST, FRA_DPORT_RANGE, FIB_RULE_FIND_SADDR = 1, 24, 0x10000
-FR_ACT_TO_TBL = 1
-RTPROT_STATIC = 4
 KERNEL_METRICS = {socket.AF_INET: 0, socket.AF_INET6: 1024}  # default for a route added without a metric
 
 _STEP = struct.Struct(">HHH")  # an encoded Step's header: index_at, namespace_at, length of ``what``
@@ -36,19 +30,14 @@ _INDEX_OF_LINK = frames.HEADER_BYTES + 4  # offset of the ifindex in ifinfomsg a
 class Step(NamedTuple):
     """One netlink message that the caller (the CNI executable or `meshctl attach`) must send."""
 
-    # True to send the message in the container's namespace, False to send it in the host's.
-    inside: bool
-    # The error text to report if the step fails.
-    what: str
+    inside: bool  # send the message in the container's namespace, not in the host's
+    what: str  # the error text to report if the step fails
     # The netlink request. An empty message tells the caller to enable IPv6 on the interface (runtimes disable
     # it) or, if ``optional`` is set, to enable address announcements.
     message: bytes
-    # The offset at which the caller inserts the ifindex from its latest link lookup; 0 for none.
-    index_at: int = 0
-    # The offset at which the caller inserts the namespace's file descriptor; 0 for none.
-    namespace_at: int = 0
-    # True if a failure is ignored.
-    optional: bool = False
+    index_at: int = 0  # where the caller inserts the ifindex from its latest link lookup; 0 for nowhere
+    namespace_at: int = 0  # where the caller inserts the namespace's file descriptor; 0 for nowhere
+    optional: bool = False  # a failure is ignored
 
     def record(self) -> tuple[bytes, bytes]:
         """Return the step's kind and data, as the sender reads them (cli/meshcni/plugin.py, plumb)."""
@@ -62,12 +51,9 @@ class Route(NamedTuple):
     """A route of an endpoint."""
 
     dst: ipaddress.IPv4Network | ipaddress.IPv6Network
-    # The packed gateway, or None for a directly connected destination.
-    via: bytes | None
-    # The route's metric, or None for the kernel's default.
-    metric: int | None = None
-    # The routing table's number, or 0 for the main table.
-    table: int = 0
+    via: bytes | None  # the packed gateway, or None for a directly connected destination
+    metric: int | None = None  # None for the kernel's default
+    table: int = 0  # the routing table's number, or 0 for the main table
 
 
 class Default(NamedTuple):
@@ -82,16 +68,12 @@ class Default(NamedTuple):
 class ContainerState(NamedTuple):
     """The state that the caller found in the container's namespace."""
 
-    # The requested interface's ifindex, or 0 if it does not exist.
-    ifindex: int
+    ifindex: int  # of the requested interface, or 0 if it does not exist
     mac: bytes
     up: bool
-    # The requested interface's addresses, as (packed address, prefix length).
-    addresses: frozenset[tuple[bytes, int]]
-    # All default routes in the main table.
-    defaults: tuple[Default, ...]
-    # Maps every packed address in the namespace to its ifindex.
-    interfaces: Mapping[bytes, int]
+    addresses: frozenset[tuple[bytes, int]]  # of the requested interface, as (packed address, prefix length)
+    defaults: tuple[Default, ...]  # all default routes in the main table
+    interfaces: Mapping[bytes, int]  # maps every packed address in the namespace to its ifindex
 
 
 def parse_route(destination: str, gateway: str | None, metric: int | None = None) -> Route:
@@ -110,18 +92,14 @@ def seen(link: bytes, addrs: bytes, routes: bytes) -> ContainerState:
     index, mac, up = 0, b"", False
     for head, found in frames.parse([link], RTM_NEWLINK, linkdump.IFINFOMSG):
         index, mac, up = head[2], found.get(IFLA_ADDRESS, b""), bool(head[3] & IFF_UP)
-    everywhere = list(addresses.parse([addrs]))
+    everywhere = addresses.parse([addrs])
     here = frozenset((a.ip, a.prefix) for a in everywhere if a.ifindex == index)
-    return ContainerState(
-        index, mac, up, here, tuple(_defaults(routes)), {a.ip: a.ifindex for a in everywhere}
+    defaults = tuple(
+        Default(frames.family(route.ip), next(iter(route.devices), 0), route.via, route.metric)
+        for route in hostroutes.parse([routes])
+        if not route.prefix
     )
-
-
-def _defaults(dump: bytes) -> Iterator[Default]:
-    for route in hostroutes.parse([dump]):
-        if not route.prefix:
-            family = socket.AF_INET if len(route.ip) == 4 else socket.AF_INET6
-            yield Default(family, next(iter(route.devices), 0), route.via, route.metric)
+    return ContainerState(index, mac, up, here, defaults, {a.ip: a.ifindex for a in everywhere})
 
 
 def plumb(
@@ -192,12 +170,8 @@ def _move(what: str, ifname: str, mtu: int) -> Step:
 
 def _address(ifname: str, ip: bytes, prefix: int) -> Step:
     """Add an address. IPv6 skips duplicate address detection (RFC 4862), which would delay its use."""
-    family = socket.AF_INET if len(ip) == 4 else socket.AF_INET6
-    body = struct.pack("=BBBBi", family, prefix, 0, SCOPE_GLOBAL, 0)
-    body += frames.attribute(addresses.IFA_LOCAL, ip) + frames.attribute(addresses.IFA_ADDRESS, ip)
-    if family == socket.AF_INET6:
-        body += frames.u32(addresses.IFA_FLAGS, addresses.IFA_F_NODAD)
-    message = frames.request(addresses.RTM_NEWADDR, frames.ACK | frames.CREATE | frames.REPLACE, body)
+    how, flags = frames.ACK | frames.CREATE | frames.REPLACE, addresses.NODAD if len(ip) == 16 else b""
+    message = addresses.request(addresses.RTM_NEWADDR, how, Addr(ifname, ip, prefix), 0, flags)
     return Step(True, f"{ifname} cannot have the address {ipaddress.ip_address(ip)}", message, _INDEX_OF_LINK)
 
 
@@ -245,13 +219,12 @@ def _way(way: Way, ifname: str, there: ContainerState) -> Iterator[Step]:
     for prefix in way.prefixes:
         yield _route(way.ifname, Route(ipaddress.ip_network(prefix), None, table=way.table), index)
     yield _route(way.ifname, Route(default, via, table=way.table), index)
-    rules = [*way.rules, *way.query_rules]
-    for rule in rules:
+    wanted = [*way.rules, *way.query_rules]
+    for rule in wanted:
         if rule.table == way.table:
-            yield Step(
-                True, "", pack_rule(RTM_DELRULE, way.version, Rule(rule.priority, rule.table)), optional=True
-            )
-    for rule in rules:
+            old = Rule(rule.priority, rule.table)
+            yield Step(True, "", pack_rule(RTM_DELRULE, way.version, old), optional=True)
+    for rule in wanted:
         what = f"{way.ifname} cannot have its own routing table"
         yield Step(True, what, pack_rule(RTM_NEWRULE, way.version, rule))
 
@@ -261,46 +234,29 @@ def pack_rule(kind: int, version: int, rule: Rule) -> bytes:
     family = socket.AF_INET if version == 4 else socket.AF_INET6
     source = ipaddress.ip_address(rule.source).packed if rule.source else b""
     resolver = ipaddress.ip_address(rule.resolver).packed if rule.resolver else b""
-    flags = FIB_RULE_FIND_SADDR if resolver else 0
-    body = hostroutes.RTMSG.pack(family, 8 * len(resolver), 8 * len(source), 0, 0, 0, 0, FR_ACT_TO_TBL, flags)
-    body += frames.u32(FRA_PRIORITY, rule.priority)
-    body += frames.u32(FRA_TABLE, rule.table)
-    if source:
-        body += frames.attribute(FRA_SRC, source)
+    match = frames.attribute(rules.FRA_SRC, source) if source else b""
     if resolver:
-        body += frames.attribute(FRA_DST, resolver)
-        body += frames.attribute(FRA_DPORT_RANGE, struct.pack("=HH", 53, 53))
+        match += frames.attribute(rules.FRA_DST, resolver)
+        match += frames.attribute(rules.FRA_DPORT_RANGE, struct.pack("=HH", 53, 53))
     if rule.protocol:
-        body += frames.attribute(FRA_IP_PROTO, bytes((rule.protocol,)))
+        match += frames.attribute(rules.FRA_IP_PROTO, bytes((rule.protocol,)))
     if rule.ports is not None:
-        body += frames.attribute(FRA_SPORT_RANGE, struct.pack("=HH", *rule.ports))
+        match += frames.attribute(rules.FRA_SPORT_RANGE, struct.pack("=HH", *rule.ports))
     if rule.specific:
-        body += frames.u32(FRA_SUPPRESS_PREFIXLEN, 0)
-    return frames.request(
-        kind, frames.ACK | (frames.CREATE | frames.EXCL if kind == RTM_NEWRULE else 0), body
-    )
+        match += frames.u32(rules.FRA_SUPPRESS_PREFIXLEN, 0)
+    flags = rules.FIB_RULE_FIND_SADDR if resolver else 0
+    fields = {"bits": 8 * len(resolver), "source_bits": 8 * len(source), "flags": flags}
+    return rules.request(kind, family, rule.priority, rule.table, match, **fields)
 
 
 def _route(ifname: str, route: Route, index: int = 0) -> Step:
     """Add a route on the ifindex ``index`` or, if that is 0, on the link that the caller last looked up."""
-    v4 = route.dst.version == 4
-    scope = SCOPE_LINK if route.via is None and v4 else SCOPE_GLOBAL
-    family = socket.AF_INET if v4 else socket.AF_INET6
-    body = hostroutes.RTMSG.pack(
-        family,
-        route.dst.prefixlen,
-        0,
-        0,
-        hostroutes.RT_TABLE_MAIN,
-        RTPROT_STATIC,
-        scope,
-        hostroutes.RTN_UNICAST,
-        0,
-    )
+    ip, on_link = route.dst.network_address.packed, route.via is None and route.dst.version == 4
+    body = hostroutes.unicast(ip, route.dst.prefixlen, hostroutes.RTPROT_STATIC, on_link=on_link)
     body += frames.u32(hostroutes.RTA_OIF, index)
     index_at = 0 if index else frames.HEADER_BYTES + len(body) - 4
     if route.dst.prefixlen:
-        body += frames.attribute(hostroutes.RTA_DST, route.dst.network_address.packed)
+        body += frames.attribute(hostroutes.RTA_DST, ip)
     if route.via is not None:
         body += frames.attribute(hostroutes.RTA_GATEWAY, route.via)
     if route.metric is not None:

@@ -6,7 +6,8 @@ from collections.abc import Sequence
 import msgspec
 
 from meshd.errors import KernelError
-from meshd.kernel.devices import lanlinks, linkdump, linkwrite, parents, uppers
+from meshd.kernel import failures
+from meshd.kernel.devices import lanlinks, linkdump, linkwrite, parents, supported, uppers
 from meshd.kernel.devices.containers import ContainerDevices
 from meshd.kernel.host import conflict
 from meshd.kernel.netlink import netlink
@@ -31,12 +32,9 @@ class ContainerDevice(msgspec.Struct, frozen=True):
     kind: str
     mode: str
     alias: str
-    # The parent's ifindex.
-    parent: int
-    # The MTU in bytes.
-    mtu: int
-    # The device's MAC, or None to use the parent's.
-    mac: bytes | None
+    parent: int  # the parent's ifindex
+    mtu: int  # in bytes
+    mac: bytes | None  # None to use the parent's MAC
 
 
 class Lan:
@@ -52,26 +50,20 @@ class Lan:
 
     def supports(self, kind: str) -> bool:
         """Return whether the kernel supports a device kind: "macvlan", "ipvlan" or "vlan"."""
-        (error,) = self._netlink.transact([lanlinks.trial(kind)])
-        return error is None or error.errno != errno.EOPNOTSUPP
+        return supported.supports(self._netlink, kind)
 
-    def make_container_device(self, container_device: ContainerDevice) -> None:
+    def make_container_device(self, device: ContainerDevice) -> None:
         """Create an endpoint's device, and leave it down.
 
         Raises Unavailable if the kernel lacks the feature, or KernelError. A failure leaves no device behind.
         """
         new = lanlinks.new_container_device(
-            container_device.name,
-            container_device.kind,
-            container_device.mode,
-            container_device.parent,
-            container_device.mtu,
-            container_device.mac,
+            device.name, device.kind, device.mode, device.parent, device.mtu, device.mac
         )
         try:
-            self._make(container_device.name, container_device.kind, new, container_device.alias, up=False)
+            self._make(device.name, device.kind, new, device.alias, up=False)
         except KernelError as error:
-            raise self._explained(container_device, error) from None
+            raise self._explained(device, error) from None
 
     def _explained(self, device: ContainerDevice, error: KernelError) -> KernelError:
         """Improve an error by naming the conflicting device on the same parent, if there is one."""
@@ -102,7 +94,7 @@ class Lan:
 
     def add_link_local(self, index: int, ip: bytes) -> None:
         """Give a device a short-lived link-local address. Does nothing where IPv6 is off."""
-        self._netlink.transact([addresses.put_expiring(Addr("", ip, 64), {"": index}, LINK_LOCAL_S)])
+        self._netlink.transact([addresses.put_expiring(Addr("", ip, 64), index, LINK_LOCAL_S)])
 
     def remove_link_local(self, index: int, ip: bytes) -> None:
         """Undo ``add_link_local``."""
@@ -122,10 +114,9 @@ class Lan:
 
     def vlans(self, mark: str) -> dict[str, str]:
         """Map the names of our VLAN sub-interfaces to their aliases. ``mark`` is names.cluster_mark."""
-        found = linkdump.read(self._netlink)
         return {
             seen.name: seen.alias
-            for seen in found
+            for seen in linkdump.read(self._netlink)
             if seen.kind == "vlan" and names.alias_network(seen.alias, mark) is not None
         }
 
@@ -152,14 +143,14 @@ class Lan:
         answers = self._netlink.transact(messages)
         if answers[2] is not None and answers[2].errno in (errno.EAFNOSUPPORT, errno.EOPNOTSUPP):
             answers[2] = None  # a kernel without IPv6
-        refused = next((answer for answer in answers if answer is not None), None)
+        refused = failures.first(answers)
         if refused is None:
             (found,) = self._netlink.get([linkdump.get_request(name)])
             if isinstance(found, bytes):
-                return linkdump.parse(found, 0, len(found)).ifindex
+                return linkdump.index_of(found)
             refused = found
         if answers[0] is None:
-            self._netlink.transact([linkwrite.change(linkwrite.named(name), kind=linkdump.RTM_DELLINK)])
+            self._netlink.transact([linkwrite.delete(name)])
         elif refused.errno == errno.EOPNOTSUPP and not self.supports(kind):
             raise missing_feature(kind)
-        raise KernelError(f"{kind} device {name}", refused.hint, errno=refused.errno, words=refused.words)
+        raise failures.about(f"{kind} device {name}", refused)

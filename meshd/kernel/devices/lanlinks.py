@@ -14,9 +14,6 @@ IFLA_TARGET_NETNSID = 46
 IFLA_VLAN_ID, IFLA_VLAN_PROTOCOL = 1, 5
 ETH_P_8021Q = b"\x81\x00"
 
-_U16 = struct.Struct("=H")
-_S32 = struct.Struct("=i")
-
 
 def new_container_device(name: str, kind: str, mode: str, parent: int, mtu: int, mac: bytes | None) -> bytes:
     """Pack a request that creates an endpoint's device on the ifindex ``parent``. ``mtu`` is in bytes."""
@@ -25,13 +22,13 @@ def new_container_device(name: str, kind: str, mode: str, parent: int, mtu: int,
 
 def new_vlan(name: str, parent: int, number: int) -> bytes:
     """Pack the request for the 802.1Q sub-interface ``number`` of the device ``parent``."""
-    return new_device(name, "vlan", frames.attribute(IFLA_VLAN_ID, _U16.pack(number)), parent=parent)
+    return new_device(name, "vlan", frames.attribute(IFLA_VLAN_ID, struct.pack("=H", number)), parent=parent)
 
 
 def vlan_id(seen: linkdump.LinkInfo) -> int | None:
     """Return the id of an 802.1Q sub-interface, or None for any other device."""
     tagged = seen.kind == "vlan" and seen.data.get(IFLA_VLAN_PROTOCOL, ETH_P_8021Q) == ETH_P_8021Q
-    return linkdump.number(seen.data.get(IFLA_VLAN_ID)) if tagged else None
+    return frames.number(seen.data.get(IFLA_VLAN_ID)) if tagged else None
 
 
 def settle(name: str, alias: str, *, inet6: bool) -> bytes:
@@ -39,21 +36,11 @@ def settle(name: str, alias: str, *, inet6: bool) -> bytes:
     return change(named(name) + marked(alias) + (NO_LINK_LOCAL if inet6 else b""))
 
 
-def trial(kind: str) -> bytes:
-    """Pack a request that tests support for a device kind: it fails with EINVAL if so, else EOPNOTSUPP."""
-    return new_device("mu00000000", kind)
-
-
-def _there(nsid: int) -> bytes:
-    """Pack the attribute that directs a request at the namespace ``nsid``."""
-    return frames.attribute(IFLA_TARGET_NETNSID, _S32.pack(nsid))
-
-
 def delete_there(index: int, nsid: int) -> bytes:
     """Pack the deletion of a device in another namespace."""
-    return change(_there(nsid), index, kind=linkdump.RTM_DELLINK)
+    return change(frames.s32(IFLA_TARGET_NETNSID, nsid), index, kind=linkdump.RTM_DELLINK)
 
 
 def get_there(index: int, nsid: int) -> bytes:
     """Pack a lookup of a device in another namespace or, with ``index`` 0, a request to dump them all."""
-    return change(_there(nsid), index, kind=linkdump.RTM_GETLINK)
+    return change(frames.s32(IFLA_TARGET_NETNSID, nsid), index, kind=linkdump.RTM_GETLINK)

@@ -7,11 +7,10 @@ pyroute2.
 import errno
 import functools
 import struct
-import sys
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from typing import NamedTuple, cast
 
-from meshd.errors import KernelError
+from meshd.kernel import failures
 from meshd.kernel.netlink import frames, netlink
 from meshd.plan import names
 from meshd.plan.objects import CONTAINER_DEVICE_KINDS, Link, LinkKind, Port, Vxlan, container_device
@@ -20,7 +19,7 @@ RTM_NEWLINK, RTM_DELLINK, RTM_GETLINK = 16, 17, 18
 IFF_UP, IFF_RUNNING, IFF_LOWER_UP = 0x1, 0x40, 0x10000
 IFLA_ADDRESS, IFLA_IFNAME, IFLA_MTU, IFLA_LINK, IFLA_MASTER, IFLA_PROTINFO = 1, 3, 4, 5, 10, 12
 IFLA_LINKINFO, IFLA_IFALIAS, IFLA_AF_SPEC, IFLA_EXT_MASK, IFLA_LINK_NETNSID = 18, 20, 26, 29, 37
-IFLA_TXQLEN, IFLA_PROP_LIST, IFLA_ALT_IFNAME = 13, 52, 53
+IFLA_TXQLEN, IFLA_PROP_LIST = 13, 52  # the only properties in that list are alternative names
 IFLA_INFO_KIND, IFLA_INFO_DATA, IFLA_INFO_SLAVE_KIND, IFLA_INFO_SLAVE_DATA = 1, 2, 4, 5
 IFLA_VXLAN_ID, IFLA_VXLAN_LOCAL, IFLA_VXLAN_PORT, IFLA_VXLAN_LOCAL6 = 1, 4, 15, 17
 AF_INET, AF_INET6, IFLA_INET_CONF = 2, 10, 1
@@ -47,7 +46,7 @@ _S32 = struct.Struct("=i")
 NOT_ELSEWHERE = -2
 IFINFOMSG = struct.Struct("=BxHiII")  # family, device type, ifindex, flags, change
 _BODY = frames.HEADER_BYTES + IFINFOMSG.size
-_NO_STATS = frames.attribute(IFLA_EXT_MASK, struct.pack("=I", 1 << 3))  # RTEXT_FILTER_SKIP_STATS
+_NO_STATS = frames.u32(IFLA_EXT_MASK, 1 << 3)  # RTEXT_FILTER_SKIP_STATS
 IFLA_BRPORT_STATE, BR_STATE_FORWARDING = 1, 3  # linux/if_bridge.h
 PORT_FLAGS = {
     "hairpin": 4, "learning": 8, "flood": 9, "mcast_flood": 27, "bcast_flood": 30,
@@ -72,24 +71,15 @@ class LinkInfo(NamedTuple):
     up: bool
     mtu: int
     mac: bytes
-    # The ifindex of the device's bridge or bond, or 0.
-    master: int
-    # The ifindex of the device's veth peer or its parent (IFLA_LINK), or 0.
-    peer: int
-    # The id of the namespace that ``peer`` is in, or NOT_ELSEWHERE for this namespace.
-    nsid: int
-    # Whether the device has IPv6.
-    inet6: bool
-    # The device's IPv4 sysctls (IPV4_DEVCONF_*), as an array of int32.
-    inet: bytes
-    # The attributes specific to the device's kind (IFLA_INFO_DATA).
-    data: dict[int, bytes]
-    # The device's IFLA_BRPORT_* attributes, or None if it is not a bridge port.
-    port: dict[int, bytes] | None
-    # IFF_* flags.
-    flags: int = 0
-    # The ARPHRD_* type.
-    hardware: int = 0
+    master: int  # the ifindex of the device's bridge or bond, or 0
+    peer: int  # the ifindex of the device's veth peer or its parent (IFLA_LINK), or 0
+    nsid: int  # the id of the namespace that ``peer`` is in, or NOT_ELSEWHERE for this namespace
+    inet6: bool  # the device has IPv6
+    inet: bytes  # the device's IPv4 sysctls (IPV4_DEVCONF_*), as an array of int32
+    data: dict[int, bytes]  # the attributes specific to the device's kind (IFLA_INFO_DATA)
+    port: dict[int, bytes] | None  # the device's IFLA_BRPORT_* attributes, or None if it is not a bridge port
+    flags: int = 0  # IFF_* flags
+    hardware: int = 0  # the ARPHRD_* type
     altnames: tuple[str, ...] = ()
     txqueuelen: int = 0
 
@@ -97,7 +87,7 @@ class LinkInfo(NamedTuple):
     def mode(self) -> str:
         """Return the mode of a macvlan or ipvlan as ip-link(8) names it, or ""."""
         modes = _MODES.get(self.kind, {})
-        return next((mode for mode in modes if modes[mode] == number(self.data.get(IFLA_MODE))), "")
+        return next((mode for mode in modes if modes[mode] == frames.number(self.data.get(IFLA_MODE))), "")
 
     @property
     def running(self) -> bool:
@@ -106,7 +96,7 @@ class LinkInfo(NamedTuple):
 
     def knob(self, number_: int) -> int:
         """Return one of the device's IPV4_DEVCONF_* settings, or 0 if the kernel does not report it."""
-        return number(self.inet[4 * number_ - 4 : 4 * number_])
+        return frames.number(self.inet[4 * number_ - 4 : 4 * number_])
 
     @property
     def elsewhere(self) -> bool:
@@ -114,25 +104,28 @@ class LinkInfo(NamedTuple):
         return self.nsid != NOT_ELSEWHERE
 
     @property
+    def vxlan(self) -> Vxlan:
+        """Return the settings of a VXLAN device."""
+        local = self.data.get(IFLA_VXLAN_LOCAL) or self.data.get(IFLA_VXLAN_LOCAL6) or b""
+        port = int.from_bytes(self.data.get(IFLA_VXLAN_PORT, b""), "big")
+        return Vxlan(frames.number(self.data.get(IFLA_VXLAN_ID)), local, port)
+
+    @property
     def localnet(self) -> bool:
-        """Return whether packets from 127.0.0.0/8 may be routed to the device."""
-        return self.knob(IPV4_DEVCONF_ROUTE_LOCALNET) != 0
+        """Return whether this is a bridge or the host's own device, and has route_localnet on."""
+        on = self.knob(IPV4_DEVCONF_ROUTE_LOCALNET) != 0
+        return on and (self.kind == "bridge" or self.name.startswith(names.HOST))
 
 
-def dump_request() -> bytes:
-    """Pack the dump request for all devices."""
-    return frames.request(RTM_GETLINK, 0, IFINFOMSG.pack(0, 0, 0, 0, 0) + _NO_STATS)
-
-
-def dump_kind(kind: str) -> bytes:
-    """Pack the dump request for devices of a kind. Kernels that cannot filter answer with all."""
-    info = frames.attribute(IFLA_LINKINFO, frames.attribute(IFLA_INFO_KIND, kind.encode() + b"\0"))
+def dump_request(kind: str = "") -> bytes:
+    """Pack the dump request for the devices of a kind, or for all. Old kernels always answer with all."""
+    info = frames.attribute(IFLA_LINKINFO, frames.string(IFLA_INFO_KIND, kind)) if kind else b""
     return frames.request(RTM_GETLINK, 0, IFINFOMSG.pack(0, 0, 0, 0, 0) + _NO_STATS + info)
 
 
 def get_request(name: str, index: int = 0) -> bytes:
     """Pack a lookup of one device by name, or by ifindex if the name is ""."""
-    named = frames.attribute(IFLA_IFNAME, name.encode() + b"\0") if name else b""
+    named = frames.string(IFLA_IFNAME, name) if name else b""
     return frames.request(RTM_GETLINK, 0, IFINFOMSG.pack(0, 0, index, 0, 0) + named + _NO_STATS)
 
 
@@ -143,10 +136,9 @@ def get(link: netlink.Netlink, name: str, index: int = 0) -> LinkInfo | None:
     """
     (answer,) = link.get([get_request(name, index)])
     if isinstance(answer, bytes):
-        return parse(answer, 0, len(answer))
-    if answer.errno == errno.ENODEV:
-        return None
-    raise KernelError(f"device {name or index}", errno=answer.errno, words=answer.words)
+        return parse(answer)
+    failures.check(f"device {name or index}", [answer], {errno.ENODEV})
+    return None
 
 
 def index_of(message: bytes) -> int:
@@ -154,45 +146,38 @@ def index_of(message: bytes) -> int:
     return int(IFINFOMSG.unpack_from(message, frames.HEADER_BYTES)[2])
 
 
-def parse(chunk: bytes, start: int, end: int) -> LinkInfo:
+def parse(message: bytes) -> LinkInfo:
     """Read one RTM_NEWLINK message, header included."""
-    return _parse(chunk[start + frames.HEADER_BYTES : end])
+    return parse_body(message[frames.HEADER_BYTES :])
 
 
-def _parse(said: bytes) -> LinkInfo:
+def parse_body(said: bytes) -> LinkInfo:
+    """Read one RTM_NEWLINK message without its netlink header."""
     _, hardware, index, flags, _ = IFINFOMSG.unpack_from(said)
-    found = frames.attributes(said, IFINFOMSG.size, len(said))
-    info = _nested(found.get(IFLA_LINKINFO))
-    families = _nested(found.get(IFLA_AF_SPEC))
-    port = info.get(IFLA_INFO_SLAVE_DATA) if _text(info.get(IFLA_INFO_SLAVE_KIND)) == "bridge" else None
+    found = frames.attributes(said, IFINFOMSG.size)
+    info = frames.within(found, IFLA_LINKINFO)
+    families = frames.within(found, IFLA_AF_SPEC)
+    port = info.get(IFLA_INFO_SLAVE_DATA) if frames.text(info.get(IFLA_INFO_SLAVE_KIND)) == "bridge" else None
     return LinkInfo(
         ifindex=index,
-        name=_text(found.get(IFLA_IFNAME)),
-        alias=_text(found.get(IFLA_IFALIAS)),
-        kind=_text(info.get(IFLA_INFO_KIND)),
+        name=frames.text(found.get(IFLA_IFNAME)),
+        alias=frames.text(found.get(IFLA_IFALIAS)),
+        kind=frames.text(info.get(IFLA_INFO_KIND)),
         up=bool(flags & IFF_UP),
-        mtu=number(found.get(IFLA_MTU)),
+        mtu=frames.number(found.get(IFLA_MTU)),
         mac=found.get(IFLA_ADDRESS, b""),
-        master=number(found.get(IFLA_MASTER)),
-        peer=number(found.get(IFLA_LINK)),
+        master=frames.number(found.get(IFLA_MASTER)),
+        peer=frames.number(found.get(IFLA_LINK)),
         nsid=_S32.unpack(found[IFLA_LINK_NETNSID])[0] if IFLA_LINK_NETNSID in found else NOT_ELSEWHERE,
         inet6=AF_INET6 in families,
-        inet=_nested(families.get(AF_INET)).get(IFLA_INET_CONF, b""),
-        data=_nested(info.get(IFLA_INFO_DATA)),
-        port=None if port is None else _nested(port),
+        inet=frames.within(families, AF_INET).get(IFLA_INET_CONF, b""),
+        data=frames.within(info, IFLA_INFO_DATA),
+        port=None if port is None else frames.attributes(port),
         flags=flags,
         hardware=hardware,
-        altnames=tuple(_altnames(found.get(IFLA_PROP_LIST, b""))),
-        txqueuelen=number(found.get(IFLA_TXQLEN)),
+        altnames=tuple(map(frames.text, frames.array(found.get(IFLA_PROP_LIST, b"")))),
+        txqueuelen=frames.number(found.get(IFLA_TXQLEN)),
     )
-
-
-def _altnames(properties: bytes) -> Iterator[str]:
-    while len(properties) > frames.ATTRIBUTE.size:
-        size, kind = frames.ATTRIBUTE.unpack_from(properties)
-        if kind == IFLA_ALT_IFNAME:
-            yield _text(properties[frames.ATTRIBUTE.size : size])
-        properties = properties[max((size + 3) & ~3, frames.ATTRIBUTE.size) :]
 
 
 def find(devices: Iterable[LinkInfo], name: str) -> LinkInfo | None:
@@ -200,7 +185,7 @@ def find(devices: Iterable[LinkInfo], name: str) -> LinkInfo | None:
     return next((seen for seen in devices if name == seen.name or name in seen.altnames), None)
 
 
-_parse_again = functools.lru_cache(DEVICES_KEPT)(_parse)
+_parse_again = functools.lru_cache(DEVICES_KEPT)(parse_body)
 
 
 def read(link: netlink.Netlink, request: bytes = b"") -> list[LinkInfo]:
@@ -210,16 +195,8 @@ def read(link: netlink.Netlink, request: bytes = b"") -> list[LinkInfo]:
     host that constantly starts and stops containers every dump is interrupted.
     """
     chunks = link.dump(request or dump_request(), settled=False)
-    found = (_parse_again(chunk[start + frames.HEADER_BYTES : end]) for chunk, start, end in messages(chunks))
+    found = map(_parse_again, frames.messages(chunks, RTM_NEWLINK))
     return [*{seen.ifindex: seen for seen in found}.values()]
-
-
-def messages(chunks: Iterable[bytes]) -> Iterator[tuple[bytes, int, int]]:
-    """Yield (buffer, start, end) for each device's message in a dump."""
-    for chunk in chunks:
-        for kind, _, start, end in frames.split(chunk):
-            if kind == RTM_NEWLINK:
-                yield chunk, start, end
 
 
 def alias_bytes(head: str) -> bytes:
@@ -230,7 +207,7 @@ def alias_bytes(head: str) -> bytes:
 def parse_port(chunk: bytes, start: int, end: int) -> tuple[int, dict[int, bytes]]:
     """Parse an AF_BRIDGE link event into the port's ifindex and its bridge port attributes."""
     index = IFINFOMSG.unpack_from(chunk, start + frames.HEADER_BYTES)[2]
-    return index, _nested(frames.attributes(chunk, start + _BODY, end).get(IFLA_PROTINFO))
+    return index, frames.within(frames.attributes(chunk, start + _BODY, end), IFLA_PROTINFO)
 
 
 def marked(seen: LinkInfo) -> bool:
@@ -244,11 +221,7 @@ def to_container_device(seen: LinkInfo, mark: str) -> Link | None:
     The endpoint is identified by the mark in the alias, because the container may rename the device.
     """
     endpoint = names.alias_endpoint(seen.alias, mark) if seen.kind in CONTAINER_DEVICE_KINDS else None
-    return (
-        None
-        if endpoint is None
-        else container_device(names.container_device(endpoint), cast("LinkKind", seen.kind), seen.alias)
-    )
+    return container_device(names.container_device(endpoint), seen.kind, seen.alias) if endpoint else None
 
 
 def to_link(seen: LinkInfo, master: str | None, parent: str | None = None) -> Link | None:
@@ -260,16 +233,11 @@ def to_link(seen: LinkInfo, master: str | None, parent: str | None = None) -> Li
         return None
     port = None
     if seen.port is not None:
-        flags = {field: number(seen.port.get(at)) == 1 for field, at in PORT_FLAGS.items()}
+        flags = {field: frames.number(seen.port.get(at)) == 1 for field, at in PORT_FLAGS.items()}
         if PORT_FLAGS["locked"] not in seen.port:  # before Linux 5.18
             # This kernel lacks the flag. Report the desired value, or the reconciler would retry for ever.
             flags["locked"] = seen.kind == "vxlan"
         port = Port(**flags)
-    vxlan = None
-    if seen.kind == "vxlan":
-        local = seen.data.get(IFLA_VXLAN_LOCAL) or seen.data.get(IFLA_VXLAN_LOCAL6) or b""
-        udp_port = int.from_bytes(seen.data.get(IFLA_VXLAN_PORT, b""), "big")
-        vxlan = Vxlan(vni=number(seen.data.get(IFLA_VXLAN_ID)), local=local, port=udp_port)
     return Link(
         name=seen.name,
         kind=cast("LinkKind", seen.kind),
@@ -278,26 +246,14 @@ def to_link(seen: LinkInfo, master: str | None, parent: str | None = None) -> Li
         mac=seen.mac,
         master=master,
         port=port,
-        vxlan=vxlan,
+        vxlan=seen.vxlan if seen.kind == "vxlan" else None,
         up=seen.up,
         narrow=all(seen.knob(at) == value for at, value in NARROW.items()),
         accept_local=all(seen.knob(at) == value for at, value in ACCEPT_LOCAL.items()),
         quiet=all(seen.knob(at) == value for at, value in QUIET.items()),
         parent=parent if seen.kind in CONTAINER_DEVICE_KINDS else None,
         mode=seen.mode or None,
-        localnet=seen.localnet and (seen.kind == "bridge" or seen.name.startswith(names.HOST)),
-        netfilter=seen.kind == "bridge" and all(number(seen.data.get(flag)) for flag in NETFILTER_FLAGS),
+        localnet=seen.localnet,
+        netfilter=seen.kind == "bridge"
+        and all(frames.number(seen.data.get(flag)) for flag in NETFILTER_FLAGS),
     )
-
-
-def _nested(value: bytes | None) -> dict[int, bytes]:
-    return frames.attributes(value, 0, len(value)) if value else {}
-
-
-def number(value: bytes | None) -> int:
-    """Parse an unsigned integer attribute; a missing one is 0."""
-    return int.from_bytes(value, sys.byteorder) if value else 0
-
-
-def _text(value: bytes | None) -> str:
-    return value.rstrip(b"\0").decode(errors="replace") if value else ""

@@ -86,12 +86,10 @@ def new_device(
     ``data`` holds the attributes specific to ``kind``. With ``mtu`` 0 or ``mac`` None, the kernel chooses the
     value. ``master`` and ``parent`` are ifindexes, or 0 for none.
     """
-    info = frames.attribute(linkdump.IFLA_INFO_KIND, kind.encode() + b"\0")
-    info += frames.attribute(linkdump.IFLA_INFO_DATA, data) if data else b""
     more = frames.u32(linkdump.IFLA_LINK, parent) if parent else b""
     more += sized(mtu) if mtu else b""
     more += b"" if mac is None else frames.attribute(linkdump.IFLA_ADDRESS, mac)
-    more += frames.attribute(linkdump.IFLA_LINKINFO, info)
+    more += frames.attribute(linkdump.IFLA_LINKINFO, _info(kind, data))
     more += frames.u32(linkdump.IFLA_MASTER, master) if master else b""
     return change(named(name) + more, flags=frames.CREATE | frames.EXCL)
 
@@ -106,18 +104,14 @@ def adjust(link: Link, seen: linkdump.LinkInfo, master: int, *, inet6: bool) -> 
         first += frames.u32(linkdump.IFLA_MASTER, master)
     if link.mac is not None and seen.mac != link.mac:
         first += frames.attribute(linkdump.IFLA_ADDRESS, link.mac)
-    if link.vxlan is not None and _own_address(seen) != link.vxlan.local:
-        data = frames.attribute(linkdump.IFLA_INFO_DATA, _local(link.vxlan))
-        first += frames.attribute(
-            linkdump.IFLA_LINKINFO, frames.attribute(linkdump.IFLA_INFO_KIND, b"vxlan\0") + data
-        )
+    if link.vxlan is not None and seen.vxlan.local != link.vxlan.local:
+        first += frames.attribute(linkdump.IFLA_LINKINFO, _info("vxlan", _local(link.vxlan)))
     messages = [change(first, seen.ifindex)] if first else []
     if inet6 and not seen.inet6 and link.mtu >= MTU_MIN_V6:
         # A larger MTU re-enables IPv6. Set the device down first, or it would get a link-local address.
         messages.append(change(sized(link.mtu), seen.ifindex, up=False))
     messages += _settle(link, seen.ifindex, inet6 and (seen.inet6 or link.mtu > 0))
-    have = linkdump.to_link(seen, None)
-    if have is not None and link.localnet != have.localnet:
+    if link.localnet != seen.localnet:
         messages.append(localnet(link.name, on=link.localnet))
     return messages
 
@@ -143,6 +137,11 @@ def change(
     return frames.request(kind, flags, head + attributes)
 
 
+def delete(name: str = "", index: int = 0) -> bytes:
+    """Pack the deletion of a device by name, or by ifindex if the name is ""."""
+    return change(named(name) if name else b"", index, kind=linkdump.RTM_DELLINK)
+
+
 def in_group(group: int) -> bytes:
     """Encode a device group number, by which several devices can be deleted together.
 
@@ -154,7 +153,7 @@ def in_group(group: int) -> bytes:
 
 def named(name: str) -> bytes:
     """Encode a device's name."""
-    return frames.attribute(linkdump.IFLA_IFNAME, name.encode() + b"\0")
+    return frames.string(linkdump.IFLA_IFNAME, name)
 
 
 def sized(mtu: int) -> bytes:
@@ -164,7 +163,7 @@ def sized(mtu: int) -> bytes:
 
 def marked(alias: str) -> bytes:
     """Encode the alias that marks a device as ours."""
-    return frames.attribute(linkdump.IFLA_IFALIAS, alias.encode() + b"\0")
+    return frames.string(linkdump.IFLA_IFALIAS, alias)
 
 
 def in_mode(kind: str, mode: str) -> bytes:
@@ -198,8 +197,13 @@ def _bridge(*, netfilter: bool) -> bytes:
     data = _NO_STP_OR_SNOOPING
     if netfilter:
         data += b"".join(frames.attribute(flag, b"\1") for flag in linkdump.NETFILTER_FLAGS)
-    kind = frames.attribute(linkdump.IFLA_INFO_KIND, b"bridge\0")
-    return kind + frames.attribute(linkdump.IFLA_INFO_DATA, data)
+    return _info("bridge", data)
+
+
+def _info(kind: str, data: bytes) -> bytes:
+    """Pack a device's kind and the attributes that are specific to it, for IFLA_LINKINFO."""
+    specific = frames.attribute(linkdump.IFLA_INFO_DATA, data) if data else b""
+    return frames.string(linkdump.IFLA_INFO_KIND, kind) + specific
 
 
 def _inet(name: str, knobs: Mapping[int, int]) -> bytes:
@@ -227,11 +231,6 @@ def _local(vxlan: Vxlan) -> bytes:
     return frames.attribute(kind, vxlan.local)
 
 
-def _own_address(seen: linkdump.LinkInfo) -> bytes:
-    have = linkdump.to_link(seen, None)
-    return have.vxlan.local if have is not None and have.vxlan is not None else b""
-
-
 def _vxlan(vxlan: Vxlan, df: bool) -> bytes:
     settings = {IFLA_VXLAN_TTL: VXLAN_TTL, IFLA_VXLAN_LEARNING: 0, IFLA_VXLAN_UDP_CSUM: 1}
     if df:
@@ -247,6 +246,6 @@ def _port(port: Port) -> bytes:
     flags = b"".join(
         frames.attribute(at, bytes([getattr(port, field)])) for field, at in linkdump.PORT_FLAGS.items()
     )
-    return frames.attribute(linkdump.IFLA_INFO_SLAVE_KIND, b"bridge\0") + frames.attribute(
+    return frames.string(linkdump.IFLA_INFO_SLAVE_KIND, "bridge") + frames.attribute(
         linkdump.IFLA_INFO_SLAVE_DATA, flags
     )

@@ -8,6 +8,7 @@ import struct
 from pathlib import Path
 
 from meshd.errors import KernelError
+from meshd.kernel.devices import lanlinks, linkdump
 from meshd.kernel.netlink import frames, netlink
 
 RTM_NEWNSID, RTM_GETNSID = 88, 90
@@ -22,25 +23,33 @@ def known(link: netlink.Netlink) -> list[int]:
     return [nsid for nsid in _ids(link.dump(_request(RTM_GETNSID))) if nsid >= 0]
 
 
+def devices(link: netlink.Netlink, nsid: int) -> list[linkdump.LinkInfo]:
+    """Read a namespace's devices; none if it was just destroyed, or belongs to another user namespace."""
+    try:
+        return linkdump.read(link, lanlinks.get_there(0, nsid))
+    except KernelError:
+        return []
+
+
 def own(link: netlink.Netlink) -> int:
     """Return this namespace's id for itself, which the kernel assigns when a dump first mentions it."""
     with link.namespace() as fd:
-        return _get(link, frames.attribute(NETNSA_FD, _S32.pack(fd)))
+        return _get(link, frames.s32(NETNSA_FD, fd))
 
 
 def of_process(link: netlink.Netlink, pid: int) -> int:
     """Return the id of a process's namespace, or a negative number if it has none. Raises KernelError."""
-    return _get(link, frames.attribute(NETNSA_PID, _S32.pack(pid)))
+    return _get(link, frames.s32(NETNSA_PID, pid))
 
 
 def assign_to_named(link: netlink.Netlink) -> None:
     """Give an id to each namespace in /run/netns that lacks one.
 
     The kernel assigns an id when a device moves to a namespace, but not when a device is created there."""
-    any_id = frames.attribute(NETNSA_NSID, _S32.pack(-1))
+    any_id = frames.s32(NETNSA_NSID, -1)
     for path in NAMED.glob("*"):
         with contextlib.suppress(OSError), open(os.open(path, os.O_RDONLY | os.O_NONBLOCK), "rb") as file:
-            which = frames.attribute(NETNSA_FD, _S32.pack(file.fileno()))
+            which = frames.s32(NETNSA_FD, file.fileno())
             # This fails harmlessly if the namespace already has an id.
             link.transact([_request(RTM_NEWNSID, which + any_id)])
 

@@ -39,25 +39,18 @@ def read_parent(link: netlink.Netlink, name: str | None) -> Parent:
             return Parent(name, missing=True)
         index = found.ifindex
     seen = devices[index]
-    held = [one for one in addresses.read(link) if one.ifindex == index]
+    held = [one for one in addresses.read(link) if one.ifindex == index and one.ip]
     return Parent(
         **described(seen, devices.get(seen.master)),
         promiscuous=bool(seen.flags & IFF_PROMISC),
-        addresses=tuple(_text(one) for one in held if one.ip),
-        stable=tuple(_text(one) for one in held if _is_stable(one)),
+        addresses=tuple(_text(one) for one in held),
+        stable=tuple(_text(one) for one in held if one.scope == addresses.SCOPE_GLOBAL and one.lasting),
         solicits=_solicits(held),
     )
 
 
 def _text(address: addresses.AddressInfo) -> str:
     return f"{ipaddress.ip_address(address.ip)}/{address.prefix}"
-
-
-def _is_stable(address: addresses.AddressInfo) -> bool:
-    passing = addresses.IFA_F_TEMPORARY | addresses.IFA_F_DEPRECATED | addresses.IFA_F_TENTATIVE
-    # Ignore the flags for IPv4, where the bit of IFA_F_TEMPORARY means "secondary".
-    lasts = len(address.ip) == 4 or not address.flags & passing
-    return bool(address.ip) and address.scope == addresses.SCOPE_GLOBAL and lasts
 
 
 def _find(devices: Collection[linkdump.LinkInfo], name: str) -> linkdump.LinkInfo | None:

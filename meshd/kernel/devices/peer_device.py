@@ -19,7 +19,7 @@ def read_at(link: netlink.Netlink, nsid: int, index: int, *, up: bool = True) ->
     (answer,) = link.get([lanlinks.get_there(index, nsid)])
     if isinstance(answer, KernelError):
         return None
-    there = linkdump.parse(answer, 0, len(answer))
+    there = linkdump.parse(answer)
     found = addresses.parse(link.dump(addresses.dump_request(nsid=nsid), settled=False))
     ips = dict.fromkeys(text_ip(each.ip) for each in found if each.ifindex == index)
     return PeerDevice(there.name, up and there.up, tuple(ips), there.mac, there.peer)

@@ -33,6 +33,7 @@ BRIDGE_V6_SETTLE_STEP_S = 0.001
 _THERE = (errno.EEXIST,)
 _AWAY = (errno.ENOENT, errno.ESRCH, errno.EADDRNOTAVAIL, errno.ENODEV)
 _ANY = (*range(1, 134),)  # every Linux errno, for steps whose failure is harmless
+_LINK_STEPS, _LINK_STEPS_BYTES = 4, 1024  # the requests of a move that change the devices themselves
 _NAMED_MAX = 4  # an error message lists at most this many addresses and routes
 
 _Step = tuple[bytes, tuple[int, ...], str]
@@ -57,8 +58,7 @@ def join(
     """
     before = configuration.read(link, card.number)
     on_bridge = configuration.read(link, bridge.number)
-    there = {configuration.key(thing) for thing in [*before, *on_bridge]}
-    again = [thing for thing in lost if configuration.key(thing) not in there]
+    again = configuration.without(lost, [*before, *on_bridge])
     later = [thing for thing in before if configuration.is_v6_address(thing)]
     steps = [
         _link(bridge, f"MAC of {bridge.name}", frames.attribute(IFLA_ADDRESS, mac), up=True),
@@ -72,22 +72,14 @@ def join(
     if not refused:
         _wait_for(link, later, bridge)
         refused = _carry_out(link, _drops(later, card))
-    left = [
-        thing for thing in configuration.read(link, card.number) if not configuration.is_link_local(thing)
-    ]
+    left = [item for item in configuration.read(link, card.number) if not configuration.is_link_local(item)]
     if not refused and not left:
         return before
     why = refused[0] if refused else KernelError(f"{card.name} still has {_told(left)}")
-    wanted = {configuration.key(thing) for thing in on_bridge}
     problems = _carry_out(link, _puts(before, card, card))
     _wait_for(link, later, card)
-    put_back = [
-        *_drops(
-            [t for t in configuration.read(link, bridge.number) if configuration.key(t) not in wanted], bridge
-        ),
-        _link(card, f"{card.name} as a standalone interface", frames.u32(IFLA_MASTER, 0)),
-    ]
-    problems += _carry_out(link, put_back)
+    added = configuration.without(configuration.read(link, bridge.number), on_bridge)
+    problems += _carry_out(link, [*_drops(added, bridge), _standalone(card)])
     raise _undone(why, card, before, configuration.read(link, card.number), problems)
 
 
@@ -108,10 +100,9 @@ def leave(
 
     Raises KernelError if the kernel cannot be queried at all.
     """
-    away = _link(card, f"{card.name} as a standalone interface", frames.u32(IFLA_MASTER, 0))
     put_back = _puts(lost, source or card, card)
     if bridge is None:
-        return _carry_out(link, [*put_back, away])
+        return _carry_out(link, [*put_back, _standalone(card)])
     later = [thing for thing in moving if configuration.is_v6_address(thing)]
     steps = [
         *_puts(moving, bridge, card),
@@ -122,7 +113,7 @@ def leave(
     refused = _carry_out(link, steps)
     _wait_for(link, later, card)
     new_mac = _link(bridge, f"MAC of {bridge.name}", frames.attribute(IFLA_ADDRESS, mac))
-    return refused + _carry_out(link, [*_drops(later, bridge), away, new_mac])
+    return refused + _carry_out(link, [*_drops(later, bridge), _standalone(card), new_mac])
 
 
 def _start(bridge: Device, queue: int) -> list[_Step]:
@@ -150,29 +141,23 @@ def _wait_for(link: netlink.Netlink, things: Sequence[ConfigItem], device: Devic
 
 def fits(things: Iterable[ConfigItem]) -> bool:
     """Return whether a move fits one batch: an add and a delete for each item, plus the link changes."""
-    count, size = 0, 0
-    for thing in things:
-        count += 2
-        size += 2 * len(configuration.pack([thing])) + frames.HEADER_BYTES
-    return (
-        count + _LINK_STEPS <= config.NETLINK_BATCH and size + _LINK_STEPS_BYTES <= config.NETLINK_BATCH_BYTES
-    )
-
-
-_LINK_STEPS, _LINK_STEPS_BYTES = 4, 1024
+    sizes = [2 * len(configuration.pack([thing])) + frames.HEADER_BYTES for thing in things]
+    count, size = 2 * len(sizes) + _LINK_STEPS, sum(sizes) + _LINK_STEPS_BYTES
+    return count <= config.NETLINK_BATCH and size <= config.NETLINK_BATCH_BYTES
 
 
 def _link(device: Device, what: str, attributes: bytes, up: bool | None = None) -> _Step:
     return linkwrite.change(attributes, device.number, up=up), (), what
 
 
+def _standalone(card: Device) -> _Step:
+    return _link(card, f"{card.name} as a standalone interface", frames.u32(IFLA_MASTER, 0))
+
+
 def _puts(things: Sequence[ConfigItem], source: Device, target: Device) -> list[_Step]:
     ordered = configuration.ordered(things)
-    named = [configuration.text(thing) for thing in ordered]
-    return [
-        (message, _THERE, f"{what} on {target.name}")
-        for message, what in zip(configuration.put(ordered, source, target), named, strict=True)
-    ]
+    steps = zip(configuration.put(ordered, source, target), ordered, strict=True)
+    return [(message, _THERE, f"{configuration.text(thing)} on {target.name}") for message, thing in steps]
 
 
 def _drops(things: Sequence[ConfigItem], device: Device) -> list[_Step]:
@@ -199,8 +184,7 @@ def _undone(
     problems: Sequence[KernelError],
 ) -> KernelError:
     """Build the error for a failed move, saying whether the rollback restored everything."""
-    have = {configuration.key(thing) for thing in now}
-    missing = [thing for thing in before if configuration.key(thing) not in have]
+    missing = configuration.without(before, now)
     if missing or problems:
         told = _told(missing) if missing else problems[0].what
         return KernelError(

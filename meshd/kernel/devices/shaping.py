@@ -35,7 +35,7 @@ def limit(bits_per_second: int, burst_bits: int) -> bytes:
     queue = min(int(rate * SHAPING_LATENCY_S) + burst, U32_MAX)
     spec = _RATE.pack(0, LINKLAYER_ETHERNET, 0, 0, 0, min(rate, U32_MAX))
     options = frames.attribute(TCA_TBF_PARMS, _QOPT.pack(spec, b"", queue, 0, 0))
-    options += frames.attribute(TCA_TBF_BURST, struct.pack("=I", burst))
+    options += frames.u32(TCA_TBF_BURST, burst)
     options += frames.attribute(TCA_TBF_RATE64, struct.pack("=Q", rate))
     body = _TCMSG.pack(0, 0, 0, TC_H_ROOT, 0)
     body += frames.attribute(TCA_KIND, b"tbf\0") + frames.attribute(TCA_OPTIONS, options)

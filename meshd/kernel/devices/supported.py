@@ -22,9 +22,12 @@ rtnl_newlink, rtnl_create_link).
 """
 
 
+def supports(netlink: Netlink, kind: str) -> bool:
+    """Return whether this kernel has a device kind. Raises KernelError."""
+    (error,) = netlink.transact([new_device("mtasked", kind, mtu=IMPOSSIBLE_MTU)])
+    return error is None or error.errno != errno.EOPNOTSUPP
+
+
 def lacking(netlink: Netlink) -> dict[str, str]:
     """Map each device kind that this kernel lacks to the feature that needs it. Raises KernelError."""
-    asked = [new_device("mtasked", kind, b"", mtu=IMPOSSIBLE_MTU) for kind in KINDS]
-    errors = netlink.transact(asked)
-    unknown = [error is not None and error.errno == errno.EOPNOTSUPP for error in errors]
-    return {kind: KINDS[kind] for kind, lacks in zip(KINDS, unknown, strict=True) if lacks}
+    return {kind: feature for kind, feature in KINDS.items() if not supports(netlink, kind)}

@@ -12,10 +12,9 @@ import errno
 import secrets
 from collections.abc import Iterator
 
-from meshd.errors import KernelError
 from meshd.kernel.devices import lanlinks, linkdump, linkwrite, nsids
 from meshd.kernel.devices.linkdump import LinkInfo
-from meshd.kernel.netlink import netlink
+from meshd.kernel.netlink import frames, netlink
 from meshd.plan.host.parents import Upper
 
 IPVLANS = ("ipvlan", "ipvtap")
@@ -69,18 +68,14 @@ def dependent(link: netlink.Netlink, index: int) -> Upper | None:
     # Detect devices in namespaces that we cannot see: creating a passthru macvlan fails if the parent carries
     # any other macvlan or ipvlan.
     create = lanlinks.new_container_device(name, "macvlan", "passthru", index, 0, None)
-    error, _ = link.transact([create, linkwrite.change(linkwrite.named(name), kind=linkdump.RTM_DELLINK)])
+    error, _ = link.transact([create, linkwrite.delete(name)])
     kind = {errno.EINVAL: "macvlan", errno.EBUSY: "ipvlan"}.get(error.errno if error else 0)
     return Upper(kind) if kind else None
 
 
 def _in_namespaces(link: netlink.Netlink, index: int, namespaces: list[int]) -> Iterator[Upper]:
     for nsid in namespaces:
-        try:
-            there = linkdump.read(link, lanlinks.get_there(0, nsid))
-        except KernelError:
-            continue  # the namespace is gone, or belongs to another user namespace
-        for seen in there:
+        for seen in nsids.devices(link, nsid):
             if _lower(seen) == index and seen.elsewhere and seen.nsid == nsids.own(link):
                 yield Upper(seen.kind, seen.name, seen.mode, elsewhere=True)
 
@@ -88,5 +83,5 @@ def _in_namespaces(link: netlink.Netlink, index: int, namespaces: list[int]) -> 
 def _lower(seen: LinkInfo) -> int:
     """Return the ifindex of the device that this one is stacked on, or 0."""
     if seen.kind == "vxlan":
-        return linkdump.number(seen.data.get(IFLA_VXLAN_LINK))
+        return frames.number(seen.data.get(IFLA_VXLAN_LINK))
     return seen.peer if seen.kind in STACKED else 0

@@ -8,8 +8,8 @@ vxlan_sock_add).
 from typing import NamedTuple
 
 from meshd.kernel.devices import linkdump
-from meshd.kernel.devices.linkdump import IFLA_VXLAN_ID, IFLA_VXLAN_LOCAL6, IFLA_VXLAN_PORT
-from meshd.kernel.netlink import netlink
+from meshd.kernel.devices.linkdump import IFLA_VXLAN_LOCAL6
+from meshd.kernel.netlink import frames, netlink
 from meshd.plan import names
 
 IFLA_VXLAN_GROUP6, IFLA_VXLAN_COLLECT_METADATA = 16, 25
@@ -21,10 +21,8 @@ class ForeignVxlan(NamedTuple):
     name: str
     vni: int
     port: int
-    # The IP version of the device's socket: 4, 6, or 0 for both.
-    family: int
-    # True if the device receives every VNI on its port.
-    external: bool
+    family: int  # the IP version of the device's socket: 4, 6, or 0 for both
+    external: bool  # the device receives every VNI on its port
 
     def has_port(self, port: int, family: int) -> bool:
         """Return whether the device uses this UDP port in this address family."""
@@ -37,21 +35,15 @@ def foreign(link: netlink.Netlink, mark: str) -> list[ForeignVxlan]:
     ``mark`` is names.cluster_mark. Another cluster's devices count as foreign.
     """
     found, ours = [], linkdump.alias_bytes(names.alias_head(mark))
-    for chunk, start, end in linkdump.messages(link.dump(linkdump.dump_kind("vxlan"), settled=False)):
-        if chunk.find(ours, start, end) >= 0:
+    chunks = link.dump(linkdump.dump_request("vxlan"), settled=False)
+    for message in frames.messages(chunks, linkdump.RTM_NEWLINK):
+        if ours in message:
             continue  # skip our own devices unparsed: they are the majority, and each parse takes 15 us
-        seen = linkdump.parse(chunk, start, end)
+        seen = linkdump.parse_body(message)
         if seen.kind != "vxlan" or names.alias_network(seen.alias, mark) is not None:
             continue
         external = seen.data.get(IFLA_VXLAN_COLLECT_METADATA, b"\0") != b"\0"
         v6 = any(any(seen.data.get(number, b"")) for number in (IFLA_VXLAN_GROUP6, IFLA_VXLAN_LOCAL6))
-        found.append(
-            ForeignVxlan(
-                name=seen.name,
-                vni=linkdump.number(seen.data.get(IFLA_VXLAN_ID)),
-                port=int.from_bytes(seen.data.get(IFLA_VXLAN_PORT, b""), "big"),
-                family=0 if external else 6 if v6 else 4,
-                external=external,
-            )
-        )
+        family = 0 if external else 6 if v6 else 4
+        found.append(ForeignVxlan(seen.name, seen.vxlan.vni, seen.vxlan.port, family, external))
     return sorted({*found})

@@ -10,11 +10,13 @@ Layouts: linux/netfilter/nfnetlink_conntrack.h.
 """
 
 import errno
-import struct
-from collections.abc import Callable, Collection, Iterator, Mapping, Set
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Set
+from socket import AF_INET, AF_INET6, IPPROTO_UDP
 from typing import NamedTuple
 
 from meshd.errors import KernelError
+from meshd.kernel import failures
+from meshd.kernel.firewall.nftelements import BODY_BYTES, NFGENMSG
 from meshd.kernel.netlink import frames, netlink
 from meshd.kernel.netlink.frames import attribute, attributes, nested
 from meshd.plan.changes.stale_flows import ConntrackEntry, FlowChanges, Published, is_stale
@@ -36,18 +38,12 @@ CTA_FILTER_ORIG_FLAGS, CTA_FILTER_REPLY_FLAGS = 1, 2
 FILTER_SRC, FILTER_DST, FILTER_PROTOCOL, FILTER_DST_PORT = 1 << 0, 1 << 1, 1 << 3, 1 << 5
 NEAR_BYTES = {4: 3, 16: 8}
 """The prefix length in bytes, by address length. Searching a dump for one prefix covers many addresses."""
-MARKS_MAX, ANYTHING = 64, (b"",)
-"""A dump's buffer is parsed only if it contains a relevant address or port. With more than MARKS_MAX of those
-to search for, parsing every buffer is faster, so the search is for ANYTHING."""
-AF_INET, AF_INET6 = 2, 10
-UDP = 17
+MARKS_MAX = 64  # with more addresses and ports than this to search for, parsing every buffer is faster
 CTA_PROTOINFO, CTA_PROTOINFO_TCP, CTA_PROTOINFO_TCP_STATE = 4, 1, 1
 TCP_OPEN = (b"\x02", b"\x03")  # TCP_CONNTRACK_SYN_RECV and TCP_CONNTRACK_ESTABLISHED
 
-_NFGENMSG = struct.Struct("=BBH")
-_BODY_AT = frames.HEADER_BYTES + _NFGENMSG.size
-_FLAGS = struct.Struct("=I")
 _ABSENT = (errno.EINVAL, errno.EOPNOTSUPP, errno.EPROTONOSUPPORT)
+_Requests = list[tuple[bytes, Collection[bytes]]]
 
 
 class _Entry(NamedTuple):
@@ -55,8 +51,7 @@ class _Entry(NamedTuple):
 
     tracked: ConntrackEntry
     family: int
-    # The attributes that identify the entry in a delete request.
-    name: bytes
+    name: bytes  # the attributes that identify the entry in a delete request
     protocol_info: bytes  # the attributes in CTA_PROTOINFO, unparsed
 
 
@@ -77,48 +72,39 @@ class Conntrack:
         ``local`` returns this host's addresses, and is called only if they are needed. Does nothing on a
         kernel without ctnetlink. Raises KernelError.
         """
-        if changed == FlowChanges():
-            return 0
-        count = self._count()
-        if count == 0:
+        if changed == FlowChanges() or (count := self._count()) == 0:
             return 0
         matters = changed.bare or any(one.address is None for one in changed.published)
         here = local() if matters else frozenset()
         at: dict[tuple[int, int], tuple[Published, ...]] = {}
         for one in changed.published:
             at[one.protocol, one.dport] = (*at.get((one.protocol, one.dport), ()), one)
-        stale = {
-            entry.name: entry
-            for request, marks in _requests(changed, count)
-            for entry in self._dump(request, marks)
+        return self._delete(
+            entry
+            for dump, marks in _requests(changed, count)
+            for entry in self._dump(dump, marks)
             if is_stale(entry.tracked, changed._replace(published=at.get(_asked(entry.tracked), ())), here)
-        }
-        return self._delete(stale)
+        )
 
     def forget_udp(self, ports: Set[int], stale: Callable[[ConntrackEntry], bool]) -> int:
         """Delete the ``stale`` UDP flows to ``ports``, and return their number. Raises KernelError."""
         if self._count() == 0:
             return 0
-        udp = nested(CTA_TUPLE_PROTO, attribute(CTA_PROTO_NUM, bytes((UDP,))))
-        marks = [attribute(CTA_PROTO_DST_PORT, port.to_bytes(2, "big")) for port in ports]
-        entries = (
+        udp = nested(CTA_TUPLE_PROTO, attribute(CTA_PROTO_NUM, bytes((IPPROTO_UDP,))))
+        marks = [*map(_dport, ports)]
+        return self._delete(
             entry
             for family in (AF_INET, AF_INET6)
-            for entry in self._dump(
-                _filtered(family, CTA_TUPLE_ORIG, udp, FILTER_PROTOCOL),
-                marks if len(marks) <= MARKS_MAX else ANYTHING,
-            )
+            for entry in self._dump(_filtered(family, CTA_TUPLE_ORIG, udp, FILTER_PROTOCOL), _few(marks))
+            if entry.tracked.protocol == IPPROTO_UDP and stale(entry.tracked)
         )
-        return self._delete({e.name: e for e in entries if e.tracked.protocol == UDP and stale(e.tracked)})
 
-    def _delete(self, stale: Mapping[bytes, _Entry]) -> int:
-        if not stale:
-            return 0
-        deletes = [_request(IPCTNL_MSG_CT_DELETE, entry.family, name) for name, entry in stale.items()]
-        for error in self._socket().transact(deletes):
-            if error is not None and error.errno != errno.ENOENT:
-                raise KernelError("deleting conntrack entries", errno=error.errno, words=error.words)
-        return len(stale)
+    def _delete(self, stale: Iterable[_Entry]) -> int:
+        """Delete entries, and return their number. Several dumps may have found the same entry."""
+        families = {entry.name: entry.family for entry in stale}
+        deletes = [request(IPCTNL_MSG_CT_DELETE, family, name) for name, family in families.items()]
+        failures.check("deleting conntrack entries", self._socket().transact(deletes), {errno.ENOENT})
+        return len(deletes)
 
     def open_connections(self, ips: Set[bytes]) -> int:
         """Count the open TCP connections that this host has translated to one of these addresses.
@@ -126,48 +112,37 @@ class Conntrack:
         Raises KernelError.
         """
         count = 0
-        for entry in self._dump(_request(IPCTNL_MSG_CT_GET, 0, b""), ips):
+        for entry in self._dump(request(IPCTNL_MSG_CT_GET, 0), ips):
             _, _, dst, _, reply_src, *_ = entry.tracked
             if reply_src in ips and dst != reply_src:
-                tcp = attributes(entry.protocol_info, 0, len(entry.protocol_info)).get(CTA_PROTOINFO_TCP, b"")
-                count += attributes(tcp, 0, len(tcp)).get(CTA_PROTOINFO_TCP_STATE) in TCP_OPEN
+                tcp = frames.within(attributes(entry.protocol_info), CTA_PROTOINFO_TCP)
+                count += tcp.get(CTA_PROTOINFO_TCP_STATE) in TCP_OPEN
         return count
 
     def _socket(self) -> netlink.Netlink:
         if self._netlink is None:
-            try:
+            with failures.converted("conntrack"):
                 self._netlink = netlink.Netlink(netlink.NETLINK_NETFILTER)
-            except OSError as error:
-                raise KernelError("conntrack", errno=error.errno or 0, words=str(error)) from None
         return self._netlink
 
     def _count(self) -> int | None:
         """Return the number of connections in this namespace, or None if the kernel does not report it."""
-        (answer,) = self._socket().get([_request(IPCTNL_MSG_CT_GET_STATS, 0, b"")])
+        (answer,) = self._socket().get([request(IPCTNL_MSG_CT_GET_STATS, 0)])
         if isinstance(answer, KernelError):
             return None
-        said = attributes(answer, _BODY_AT, len(answer)).get(CTA_STATS_GLOBAL_ENTRIES)
+        said = attributes(answer, BODY_BYTES).get(CTA_STATS_GLOBAL_ENTRIES)
         return None if said is None else int.from_bytes(said, "big")
 
-    def _dump(self, request: bytes, marks: Collection[bytes]) -> Iterator[_Entry]:
+    def _dump(self, dump: bytes, marks: Collection[bytes]) -> Iterator[_Entry]:
         """Run a dump, and yield the entries of each buffer that contains one of ``marks``."""
-        try:
-            chunks = self._socket().dump(request)
-        except KernelError as error:
-            if error.errno in _ABSENT:
-                return
-            raise
-        for chunk in chunks:
-            if not any(mark in chunk for mark in marks):
-                continue
-            for kind, _, start, end in frames.split(chunk):
-                if kind == SUBSYSTEM << 8 | IPCTNL_MSG_CT_NEW:
-                    entry = _entry(chunk, start, end)
-                    if entry is not None:
-                        yield entry
+        chunks = netlink.dump_unless(self._socket(), dump, _ABSENT)
+        relevant = (chunk for chunk in chunks if any(mark in chunk for mark in marks))
+        for (family, _), said in frames.parse(relevant, SUBSYSTEM << 8 | IPCTNL_MSG_CT_NEW, NFGENMSG):
+            if entry := _entry(family, said):
+                yield entry
 
 
-def _requests(changed: FlowChanges, count: int | None) -> list[tuple[bytes, Collection[bytes]]]:
+def _requests(changed: FlowChanges, count: int | None) -> _Requests:
     """Return dump requests that cover all possibly stale entries, each with the bytes to search for."""
     v4 = sorted(ip for ip in changed.given_up if len(ip) == 4)
     v6 = sorted(changed.given_up - set(v4))
@@ -176,9 +151,9 @@ def _requests(changed: FlowChanges, count: int | None) -> list[tuple[bytes, Coll
     if changed.bare or few or filters > CONNTRACK_FILTERS_MAX:
         # Search for prefixes instead of addresses: thousands of addresses share only a few prefixes.
         near = {ip[: NEAR_BYTES[len(ip)]] for ip in changed.bare}
-        marks = {*changed.given_up, *near, *map(_dport, changed.published)}
-        return [(_request(IPCTNL_MSG_CT_GET, 0, b""), marks if len(marks) <= MARKS_MAX else ANYTHING)]
-    asked: list[tuple[bytes, Collection[bytes]]] = [(_to(one), (_dport(one),)) for one in changed.published]
+        marks = {*changed.given_up, *near, *(_dport(one.dport) for one in changed.published)}
+        return [(request(IPCTNL_MSG_CT_GET, 0), _few(marks))]
+    asked: _Requests = [(_to(one), (_dport(one.dport),)) for one in changed.published]
     for ip in v4:
         from_it = nested(CTA_TUPLE_IP, attribute(CTA_IP_SRC[4], ip))
         asked += [
@@ -186,7 +161,7 @@ def _requests(changed: FlowChanges, count: int | None) -> list[tuple[bytes, Coll
             for which in (CTA_TUPLE_ORIG, CTA_TUPLE_REPLY)
         ]
     if v6:
-        asked.append((_request(IPCTNL_MSG_CT_GET, AF_INET6, b""), v6))
+        asked.append((request(IPCTNL_MSG_CT_GET, AF_INET6), v6))
     return asked
 
 
@@ -194,39 +169,42 @@ def _asked(tracked: ConntrackEntry) -> tuple[int, int]:
     return tracked.protocol, tracked.dport
 
 
-def _dport(one: Published) -> bytes:
-    return attribute(CTA_PROTO_DST_PORT, one.dport.to_bytes(2, "big"))
+def _few(marks: Collection[bytes]) -> Collection[bytes]:
+    """Return ``marks``, or one that every buffer contains if they are too many to search for."""
+    return marks if len(marks) <= MARKS_MAX else (b"",)
+
+
+def _dport(port: int) -> bytes:
+    return attribute(CTA_PROTO_DST_PORT, port.to_bytes(2, "big"))
 
 
 def _to(one: Published) -> bytes:
     flags = FILTER_PROTOCOL | FILTER_DST_PORT
-    to_it = nested(CTA_TUPLE_PROTO, attribute(CTA_PROTO_NUM, bytes((one.protocol,))) + _dport(one))
+    to_it = nested(CTA_TUPLE_PROTO, attribute(CTA_PROTO_NUM, bytes((one.protocol,))) + _dport(one.dport))
     if one.address is not None and len(one.address) == 4:
         flags |= FILTER_DST
         to_it += nested(CTA_TUPLE_IP, attribute(CTA_IP_DST[4], one.address))
-    return _filtered(AF_INET if len(one.ip) == 4 else AF_INET6, CTA_TUPLE_ORIG, to_it, flags)
+    return _filtered(frames.family(one.ip), CTA_TUPLE_ORIG, to_it, flags)
 
 
 def _filtered(family: int, which: int, tuple_: bytes, flags: int) -> bytes:
     """Pack a dump request for entries whose original or reply tuple matches in the fields ``flags``."""
     of = CTA_FILTER_ORIG_FLAGS if which == CTA_TUPLE_ORIG else CTA_FILTER_REPLY_FLAGS
-    body = nested(which, tuple_) + nested(CTA_FILTER, attribute(of, _FLAGS.pack(flags)))
-    return _request(IPCTNL_MSG_CT_GET, family, body)
+    body = nested(which, tuple_) + nested(CTA_FILTER, frames.u32(of, flags))
+    return request(IPCTNL_MSG_CT_GET, family, body)
 
 
-def _request(kind: int, family: int, body: bytes) -> bytes:
-    return frames.request(SUBSYSTEM << 8 | kind, 0, _NFGENMSG.pack(family, 0, 0) + body)
+def request(kind: int, family: int, body: bytes = b"") -> bytes:
+    """Pack a ctnetlink request."""
+    return frames.request(SUBSYSTEM << 8 | kind, 0, NFGENMSG.pack(family, 0) + body)
 
 
-def _entry(chunk: bytes, start: int, end: int) -> _Entry | None:
+def _entry(family: int, said: Mapping[int, bytes]) -> _Entry | None:
     """Parse a conntrack entry, or return None if it is not IP. ICMP entries get port 0."""
-    family = chunk[start + frames.HEADER_BYTES]
-    said = attributes(chunk, start + _BODY_AT, end)
-    original, reply = (said.get(which, b"") for which in (CTA_TUPLE_ORIG, CTA_TUPLE_REPLY))
-    one, other = (_tuple(packed) for packed in (original, reply))
+    one, other = _tuple(frames.within(said, CTA_TUPLE_ORIG)), _tuple(frames.within(said, CTA_TUPLE_REPLY))
     if one is None or other is None:
         return None
-    name = nested(CTA_TUPLE_ORIG, original)
+    name = nested(CTA_TUPLE_ORIG, said[CTA_TUPLE_ORIG])
     name += b"".join(attribute(kind, said[kind]) for kind in (CTA_ID, CTA_ZONE) if kind in said)
     protocol, src, dst, _, dport = one
     _, from_, back, from_port, _ = other
@@ -234,16 +212,12 @@ def _entry(chunk: bytes, start: int, end: int) -> _Entry | None:
     return _Entry(tracked, family, name, said.get(CTA_PROTOINFO, b""))
 
 
-def _tuple(packed: bytes) -> tuple[int, bytes, bytes, int, int] | None:
+def _tuple(parts: Mapping[int, bytes]) -> tuple[int, bytes, bytes, int, int] | None:
     """Read (protocol, source, destination, source port, destination port)."""
-    parts = attributes(packed, 0, len(packed))
-    ip, proto = (parts.get(kind, b"") for kind in (CTA_TUPLE_IP, CTA_TUPLE_PROTO))
-    addresses, ports = attributes(ip, 0, len(ip)), attributes(proto, 0, len(proto))
+    addresses, ports = frames.within(parts, CTA_TUPLE_IP), frames.within(parts, CTA_TUPLE_PROTO)
     src = addresses.get(CTA_IP_SRC[4]) or addresses.get(CTA_IP_SRC[16])
     dst = addresses.get(CTA_IP_DST[4]) or addresses.get(CTA_IP_DST[16])
     if src is None or dst is None or CTA_PROTO_NUM not in ports:
         return None
-    sport, dport = (
-        int.from_bytes(ports.get(kind, b""), "big") for kind in (CTA_PROTO_SRC_PORT, CTA_PROTO_DST_PORT)
-    )
+    sport, dport = (int.from_bytes(ports.get(kind, b"")) for kind in (CTA_PROTO_SRC_PORT, CTA_PROTO_DST_PORT))
     return ports[CTA_PROTO_NUM][0], src, dst, sport, dport

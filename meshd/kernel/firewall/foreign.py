@@ -4,18 +4,18 @@ import contextlib
 import errno
 import ipaddress
 import socket
-from collections.abc import Iterator
 from typing import Any, NamedTuple
 
 from meshd.errors import KernelError
-from meshd.kernel.firewall import nft, nftelements, nfttool
+from meshd.kernel import failures
+from meshd.kernel.firewall import nftelements, nfttool
+from meshd.kernel.firewall.nftsocket import NFT_MSG_GETTABLE, NFTA_TABLE_NAME
 from meshd.kernel.netlink import frames, netlink
 from meshd.kernel.netlink.own_events import OwnEvents
 from meshd.kernel.rows import addresses
 from meshd.plan import names
 from meshd.plan.host.verdicts import Packet
 
-FAMILIES = ("ip", "ip6", "inet")
 NFTA_TABLE_OWNER = 7
 ANY_BRIDGE = names.BRIDGE + "?" * names.NAME_HEX
 """Stands for any future bridge of ours when rules are evaluated. Only a wildcard rule matches this name."""
@@ -32,14 +32,18 @@ def listing(echoes: OwnEvents, kind: str, *what: str) -> list[dict[str, Any]]:
         raise KernelError(_ABOUT, errno=errno.EBADMSG, words=f"not JSON: {error}") from None
 
 
+def is_on_hook(chain: dict[str, Any], hook: str) -> bool:
+    """Return whether a listed chain is a base chain that sees IP packets at ``hook``."""
+    return chain.get("hook") == hook and chain["family"] in ("ip", "ip6", "inet")
+
+
 class Table:
     """The rules of another program's table. Each chain is read at most once."""
 
     def __init__(self, echoes: OwnEvents, family: str, name: str) -> None:
         self._echoes = echoes
         self._place = (family, name)
-        self.chains: dict[str, list[dict[str, Any]]] = {}
-        """The rules that have been read, by chain."""
+        self.chains: dict[str, list[dict[str, Any]]] = {}  # the rules that have been read, by chain
         self._complete = False
         # nft 1.0.6 fails to list a table that has the flag ``owner``; ``rules`` then reads each chain.
         with contextlib.suppress(KernelError):
@@ -58,15 +62,10 @@ class Table:
 
 def is_owned(family: str, table: str) -> bool:
     """Tell whether a table has the flag ``owner``, which lets only the process that created it change it."""
-    name = frames.attribute(nft.NFTA_TABLE_NAME, table.encode() + b"\0")
-    head = nftelements.head(nftelements.FAMILIES[family])
-    with _socket(netlink.NETLINK_NETFILTER) as link:
-        (answer,) = link.get(
-            [frames.request(nftelements.SUBSYSTEM << 8 | nft.NFT_MSG_GETTABLE, 0, head + name)]
-        )
-    if isinstance(answer, KernelError):
-        return False
-    return NFTA_TABLE_OWNER in frames.attributes(answer, nftelements.BODY_BYTES, len(answer))
+    request = nftelements.request(NFT_MSG_GETTABLE, family, frames.string(NFTA_TABLE_NAME, table))
+    with failures.converted(_ABOUT), contextlib.closing(netlink.Netlink(netlink.NETLINK_NETFILTER)) as link:
+        (answer,) = link.get([request])
+    return isinstance(answer, bytes) and NFTA_TABLE_OWNER in frames.attributes(answer, nftelements.BODY_BYTES)
 
 
 class Sender(NamedTuple):
@@ -89,7 +88,7 @@ def topology() -> tuple[list[Sender], list[str]]:
 
     A host without bridges gets one Sender per family, which stands for any future bridge.
     Raises KernelError."""
-    with _socket(netlink.NETLINK_ROUTE) as link:
+    with failures.converted(_ABOUT), contextlib.closing(netlink.Netlink()) as link:
         found = [each for each in addresses.read(link) if each.scope == addresses.SCOPE_GLOBAL]
         devices = dict(socket.if_nameindex())
     senders: list[Sender] = []
@@ -104,12 +103,3 @@ def topology() -> tuple[list[Sender], list[str]]:
         elif device.startswith(names.BRIDGE) and not device.startswith(names.HOST):
             senders.append(Sender(device, family, str(ip) if routed else "", routed))
     return senders or [Sender(ANY_BRIDGE, "ip"), Sender(ANY_BRIDGE, "ip6")], list(uplinks)
-
-
-@contextlib.contextmanager
-def _socket(protocol: int) -> Iterator[netlink.Netlink]:
-    try:
-        with contextlib.closing(netlink.Netlink(protocol)) as link:
-            yield link
-    except OSError as error:
-        raise KernelError(_ABOUT, errno=error.errno or 0, words=error.strerror or "") from None

@@ -76,23 +76,18 @@ class ForwardAccepts:
 
     def _write(self, chain: ForwardChain, rules: list[str]) -> None:
         self._read_at = None
-        where = str(chain)
         try:
             handles = [rule["handle"] for rule in self._rules(chain) if self._place(rule)]
         except KernelError:
             if rules:
                 raise
             return
-        lines = [f"delete rule {where} handle {handle}" for handle in handles]
-        lines += [f"insert rule {where} {rule}" for rule in reversed(rules)]
-        if lines:
-            about = f"chain {where} was not changed"
-            try:
-                nfttool.run(self._echoes, ["-f", "-"], "\n".join(lines) + "\n", about=about)
-            except KernelError as error:
-                if error.errno != errno.EPERM:
-                    raise
-                raise self._owned(chain) from None
+        lines = [f"delete rule {chain} handle {handle}" for handle in handles]
+        lines += [f"insert rule {chain} {rule}" for rule in reversed(rules)]
+        try:
+            nfttool.change(self._echoes, lines, f"chain {chain} was not changed")
+        except KernelError as error:
+            raise self._owned(chain) if error.errno == errno.EPERM else error from None
 
     def _look(self) -> dict[ForwardChain, ForwardState]:
         chains = foreign.listing(self._echoes, "chain", "chains")
@@ -100,15 +95,11 @@ class ForwardAccepts:
         found: dict[ForwardChain, ForwardState] = {}
         for chain in chains:
             place = (chain["family"], chain["table"])
-            if (
-                chain.get("hook") != "forward"
-                or chain["family"] not in foreign.FAMILIES
-                or chain["table"] == self._table
-            ):
+            if not foreign.is_on_hook(chain, "forward") or chain["table"] == self._table:
                 continue
             base = ForwardChain(*place, chain["name"])
             rules = self._readable(base)
-            shut = chain.get("policy") == "drop" or (bool(rules) and verdicts.ends_all(rules[-1]))
+            shut = verdicts.denies_by_default(chain, rules)
             if shut and foreign.is_owned(*place):
                 if (verdict := self._outbound_drop(chain)) is not None:
                     found[base] = ForwardState(shut=True, accepts=0)
@@ -169,18 +160,15 @@ class ForwardAccepts:
         if comment != self._comment and _SOMEBODYS.fullmatch(comment):
             return None
         match = said[0]["match"]
-        way = (
-            match.get("left", {}).get("meta", {}).get("key") if isinstance(match.get("left"), dict) else None
-        )
+        way = match["left"].get("meta", {}).get("key") if isinstance(match.get("left"), dict) else None
         known = (*PLACES, *_FORMER) if comment == COMMENT else PLACES
         return next((place for place in known if place == (way, match.get("right"))), None)
 
     def _accepts(self, rules: list[dict[str, Any]]) -> int:
         """Count our accept rules. If the count is right but the matches are not, add 1 to force a repair."""
         found = sorted(place for rule in rules if (place := self._place(rule)) is not None)
-        return (
-            FORWARD_ACCEPTS + 1 if len(found) == FORWARD_ACCEPTS and found != sorted(PLACES) else len(found)
-        )
+        wrong = len(found) == FORWARD_ACCEPTS and found != sorted(PLACES)
+        return FORWARD_ACCEPTS + 1 if wrong else len(found)
 
 
 def _is_comment(part: dict[str, Any]) -> bool:

@@ -15,10 +15,12 @@ import os
 import socket
 import struct
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from meshd.errors import KernelError
+from meshd.kernel import failures
+from meshd.kernel.netlink import frames
 from meshd.plan import names
 from meshd.plan.objects import ForwardChain, ForwardState
 
@@ -26,7 +28,7 @@ TABLE, FORWARD, DOCKER_USER = "filter", "FORWARD", "DOCKER-USER"
 GET_INFO, GET_ENTRIES = 64, 65  # IPT_SO_GET_INFO, IPT_SO_GET_ENTRIES; IPv6's are the same
 EAGAIN_TRIES = 5  # EAGAIN means that the table was replaced between the two calls
 NF_INET_LOCAL_IN, NF_INET_FORWARD = 1, 2
-DROP, ACCEPT, RETURN = -1, -2, -5  # verdicts of the standard target; other values are jump offsets
+DROP, RETURN = -1, -5  # verdicts of the standard target, like -2 for ACCEPT; values from 0 are jump offsets
 
 _INFO = struct.Struct("=32sI5I5III")
 _HEAD = struct.Struct("@32sI0Q")
@@ -46,14 +48,10 @@ class Family(NamedTuple):
     level: int
     names: str
     module: str
-    # The total size in bytes of the source, the destination and their masks.
-    addresses: int
-    # The offset of the flags in a rule (struct ipt_entry or ip6t_entry).
-    flags: int
-    # The offset of the fields target_offset and next_offset in a rule.
-    offsets: int
-    # The size of a rule without its matches and target.
-    size: int
+    addresses: int  # the total size in bytes of the source, the destination and their masks
+    flags: int  # the offset of the flags in a rule (struct ipt_entry or ip6t_entry)
+    offsets: int  # the offset of the fields target_offset and next_offset in a rule
+    size: int  # the size of a rule without its matches and target
 
 
 FAMILIES = (
@@ -72,16 +70,12 @@ INTERFACE_BYTES = 16
 class Rule(NamedTuple):
     """One iptables rule, reduced to the conditions that we can evaluate."""
 
-    # True if we can evaluate the rule: it matches only on the interfaces and the destination.
-    certain: bool
-    # The prefixes that the input and output interfaces' names must have; b"" matches any.
-    into: bytes
-    out: bytes
-    # The target's name, or "" for the standard target, which has a ``verdict``.
-    target: str
+    certain: bool  # we can evaluate the rule: it matches only on the interfaces and the destination
+    into: bytes  # the prefix that the input interface's name must have; b"" matches any
+    out: bytes  # the same for the output interface
+    target: str  # the target's name, or "" for the standard target, which has a ``verdict``
     verdict: int
-    # The offset of the next rule.
-    next: int
+    next: int  # the offset of the next rule
     destination: int
     destination_mask: int  # 0 for any destination
 
@@ -90,10 +84,11 @@ def read() -> dict[ForwardChain, ForwardState]:
     """Return the forward chains that drop our bridges' packets, with the iptables command as family."""
     found = {}
     for family in FAMILIES:
-        if _in_use(family) and (table := _table(family)) is not None:
+        if (table := _table(family, NF_INET_FORWARD)) is not None:
             rules, start = table
             if any(_end(rules, start, way) == DROP for way in (0, 1)):
-                chain = DOCKER_USER if DOCKER_USER in _chains(rules) else FORWARD
+                docker = any(rule.target == f"ERROR {DOCKER_USER}" for rule in rules.values())
+                chain = DOCKER_USER if docker else FORWARD
                 found[ForwardChain(family.command, TABLE, chain)] = ForwardState(shut=True, accepts=0)
     return found
 
@@ -103,7 +98,7 @@ def closed_input(bridge: str = "") -> list[str]:
     device = f"{bridge}\0" if bridge else names.BRIDGE
     closed = []
     for family, server in zip(FAMILIES, names.NAME_SERVERS, strict=True):
-        table = _table(family, NF_INET_LOCAL_IN) if _in_use(family) else None
+        table = _table(family, NF_INET_LOCAL_IN)
         if table is not None and _end(*table, 0, ipaddress.ip_address(server).packed, device) == DROP:
             closed.append(family.command)
     return closed
@@ -117,7 +112,7 @@ def drop_counts() -> dict[tuple[str, str, str, int], int]:
     found = {}
     for family in FAMILIES:
         for table in ("raw", "mangle", TABLE):
-            if not _in_use(family, table) or (read := _entries(family, table)) is None:
+            if (read := _entries(family, table)) is None:
                 continue
             (_, hooks, *offsets, _, _), entries = read
             starts = {
@@ -139,23 +134,19 @@ def drop_counts() -> dict[tuple[str, str, str, int], int]:
     return found
 
 
-def _in_use(family: Family, table: str = TABLE) -> bool:
+def _in_use(family: Family, table: str) -> bool:
     try:
         return table in Path(f"/proc/thread-self/net/{family.names}").read_text().split()
     except FileNotFoundError:
         return False
     except PermissionError:
-        return (
-            Path(f"/sys/module/{family.module.replace(TABLE, table)}").exists()
-            or not Path("/proc/modules").exists()
-        )
+        module = Path("/sys/module/" + family.module.replace(TABLE, table))
+        return module.exists() or not Path("/proc/modules").exists()
     except OSError as error:
-        raise KernelError(
-            "reading the list of iptables tables", errno=error.errno or 0, words=error.strerror or ""
-        ) from None
+        raise failures.about("reading the list of iptables tables", error) from None
 
 
-def _table(family: Family, hook: int = NF_INET_FORWARD) -> tuple[dict[int, Rule], int] | None:
+def _table(family: Family, hook: int) -> tuple[dict[int, Rule], int] | None:
     """Return the table's rules by offset, and the offset of a hook's chain; None if it cannot be read."""
     if (read := _entries(family, TABLE)) is None:
         return None
@@ -164,20 +155,15 @@ def _table(family: Family, hook: int = NF_INET_FORWARD) -> tuple[dict[int, Rule]
 
 
 def _entries(family: Family, table: str) -> tuple[tuple[Any, ...], bytes] | None:
-    """Return a table's description (the fields of _INFO) and its entries; None if it cannot be read."""
-    try:
-        with socket.socket(family.domain, socket.SOCK_DGRAM | socket.SOCK_CLOEXEC) as sock:
-            for _ in range(EAGAIN_TRIES):
-                info = _INFO.unpack(_ask(sock, family.level, GET_INFO, _INFO.pack(table.encode(), *[0] * 13)))
-                size = info[-1]
-                asked = _HEAD.pack(table.encode(), size) + bytes(size)
-                try:
-                    entries = _ask(sock, family.level, GET_ENTRIES, asked)[_HEAD.size :]
-                except BlockingIOError:
-                    continue
-                return info, entries
-    except OSError:
-        pass
+    """Return a table's description (the fields of _INFO) and its entries; None if unused or unreadable."""
+    if not _in_use(family, table):
+        return None
+    with suppress(OSError), socket.socket(family.domain, socket.SOCK_DGRAM) as sock:
+        for _ in range(EAGAIN_TRIES):
+            info = _INFO.unpack(_ask(sock, family.level, GET_INFO, _INFO.pack(table.encode(), *[0] * 13)))
+            asked = _HEAD.pack(table.encode(), info[-1]) + bytes(info[-1])
+            with suppress(BlockingIOError):
+                return info, _ask(sock, family.level, GET_ENTRIES, asked)[_HEAD.size :]
     return None
 
 
@@ -207,19 +193,9 @@ def parse(entries: bytes, family: Family) -> Iterator[tuple[int, Rule]]:
         )
         asks = source_mask or any(entries[interfaces + 4 * INTERFACE_BYTES : at + family.flags + 2])
         name, verdict = _extension(entries, at + target_at)
-        yield (
-            at,
-            Rule(
-                certain=not asks and _matches(entries, at + family.size, at + target_at) <= _SILENT,
-                into=into[: len(into_mask.rstrip(b"\0"))],
-                out=out[: len(out_mask.rstrip(b"\0"))],
-                target=name,
-                verdict=verdict,
-                next=at + length,
-                destination=destination,
-                destination_mask=destination_mask,
-            ),
-        )
+        certain = not asks and _matches(entries, at + family.size, at + target_at) <= _SILENT
+        into, out = into[: len(into_mask.rstrip(b"\0"))], out[: len(out_mask.rstrip(b"\0"))]
+        yield at, Rule(certain, into, out, name, verdict, at + length, destination, destination_mask)
         at += length
 
 
@@ -227,7 +203,7 @@ def _matches(entries: bytes, at: int, end: int) -> set[str]:
     found = set()
     while at < end:
         length, name, _ = _EXTENSION.unpack_from(entries, at)
-        found.add(name.split(b"\0")[0].decode(errors="replace"))
+        found.add(frames.text(name))
         at += max(length, _EXTENSION.size)
     return found
 
@@ -235,20 +211,10 @@ def _matches(entries: bytes, at: int, end: int) -> set[str]:
 def _extension(entries: bytes, at: int) -> tuple[str, int]:
     """Return a target's name and verdict. The ERROR target that starts a chain includes the chain's name."""
     length, name, _ = _EXTENSION.unpack_from(entries, at)
-    text = name.split(b"\0")[0].decode(errors="replace")
+    text = frames.text(name)
     if text == "ERROR":
-        return (
-            (
-                "ERROR "
-                f"{entries[at + _EXTENSION.size : at + length].split(bytes(1))[0].decode(errors='replace')}"
-            ),
-            0,
-        )
+        return f"ERROR {frames.text(entries[at + _EXTENSION.size : at + length])}", 0
     return text, _VERDICT.unpack_from(entries, at + _EXTENSION.size)[0] if not text else 0
-
-
-def _chains(rules: dict[int, Rule]) -> set[str]:
-    return {rule.target.removeprefix("ERROR ") for rule in rules.values() if rule.target.startswith("ERROR ")}
 
 
 def _end(rules: dict[int, Rule], at: int, way: int, to: bytes = b"", device: str = names.BRIDGE) -> int:
@@ -267,9 +233,9 @@ def _end(rules: dict[int, Rule], at: int, way: int, to: bytes = b"", device: str
             continue
         if rule.target == "REJECT":
             return DROP
+        if rule.target.startswith("ERROR"):
+            return RETURN  # the end of the table
         if rule.target:
-            if rule.target.startswith("ERROR"):
-                return RETURN  # the end of the table
             continue
         if rule.verdict < 0:
             return rule.verdict

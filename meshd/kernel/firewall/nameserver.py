@@ -13,16 +13,14 @@ from meshd.kernel.devices import inside, linkdump
 from meshd.kernel.firewall import foreign, queryaccepts
 from meshd.kernel.netlink.netlink import Netlink
 from meshd.kernel.netlink.own_events import OwnEvents
-from meshd.kernel.rows import addresses
+from meshd.kernel.rows import addresses, rules
 from meshd.plan.names import NAME_SERVERS, NAME_TABLE, is_ours
 from meshd.plan.objects import Addr
 from meshd.plan.source_routing import Rule
 
 LOOPBACK = {"lo": 1}
 """The name server's addresses are on lo, because a network manager would remove them from a NIC."""
-
-BEFORE_OTHERS = 53
-"""The priority of the routing rule for DNS replies: ahead of a VPN's rules, which would divert them."""
+_ADDRESSES = [Addr("lo", ip.packed, ip.max_prefixlen) for ip in map(ip_address, NAME_SERVERS)]
 
 
 class OtherPort(NamedTuple):
@@ -58,10 +56,10 @@ class NameServerAccess:
             except KernelError:
                 self.clear()
                 raise
-            self._link.transact(addresses.put(_own_addresses(), LOOPBACK))
+            self._link.transact(addresses.put(_ADDRESSES, LOOPBACK))
             self._checked = (opens, self._generation())
         if reply_rule:  # add the rule on every call, because systemd-networkd deletes other programs' rules
-            self._link.transact(_rules(inside.RTM_NEWRULE))
+            self._link.transact(_rules(rules.RTM_NEWRULE))
 
     def other_ports(self, veths: Set[str]) -> dict[OtherPort, list[str]]:
         """Find the ports of other bridges that lead into the same namespace as some of our ``veths``.
@@ -71,7 +69,8 @@ class NameServerAccess:
         """
         if self._inputs is None:
             return {}
-        devices = [each for each in linkdump.read(self._link, linkdump.dump_kind("veth")) if each.nsid >= 0]
+        request = linkdump.dump_request("veth")
+        devices = [each for each in linkdump.read(self._link, request) if each.nsid >= 0]
         ours: dict[int, list[str]] = {}
         for each in devices:
             if each.name in veths:
@@ -98,16 +97,12 @@ class NameServerAccess:
     def clear(self) -> None:
         """Remove the server's addresses and routing rules."""
         self._checked = self._inputs = None
-        self._link.transact([*addresses.delete(_own_addresses(), LOOPBACK), *_rules(inside.RTM_DELRULE)])
+        self._link.transact([*addresses.delete(_ADDRESSES, LOOPBACK), *_rules(rules.RTM_DELRULE)])
 
 
 @functools.cache
 def _rules(kind: int) -> list[bytes]:
     return [
-        inside.pack_rule(kind, version, Rule(BEFORE_OTHERS, NAME_TABLE, server))
+        inside.pack_rule(kind, version, Rule(rules.PRIORITY, NAME_TABLE, server))
         for version, server in zip((4, 6), NAME_SERVERS, strict=True)
     ]
-
-
-def _own_addresses() -> list[Addr]:
-    return [Addr("lo", ip, 8 * len(ip)) for ip in (ip_address(each).packed for each in NAME_SERVERS)]

@@ -16,14 +16,7 @@ from typing import Any, NamedTuple
 
 from meshd.errors import KernelError
 from meshd.kernel.firewall import nftelements, nfttool
-from meshd.kernel.firewall.nftelements import SUBSYSTEM
-from meshd.kernel.firewall.nftsocket import (
-    NFT_MSG_GETTABLE,
-    NFT_MSG_NEWGEN,
-    NFTA_TABLE_NAME,
-    NftSocket,
-    fits_one_batch,
-)
+from meshd.kernel.firewall.nftsocket import NftSocket, fits_one_batch
 from meshd.kernel.netlink.own_events import OwnEvents
 from meshd.plan import names
 from meshd.plan.elements import (
@@ -40,8 +33,6 @@ from meshd.plan.elements import (
 )
 from meshd.plan.firewall import script
 
-__all__ = ["NFTA_TABLE_NAME", "NFT_MSG_GETTABLE", "NFT_MSG_NEWGEN", "SUBSYSTEM", "UNKNOWN", "Firewall"]
-
 UNKNOWN = "# our tables, not as meshd set them"
 """The text reported for tables that were modified, or created from a text that this process has not seen."""
 
@@ -57,13 +48,10 @@ replaced.
 class ForeignPort(NamedTuple):
     """A port on this host that another cluster's daemon publishes or uses for VXLAN."""
 
-    # The name of the other cluster's nftables tables.
-    table: str
-    # The IP protocol number.
-    protocol: int
+    table: str  # the name of the other cluster's nftables tables
+    protocol: int  # the IP protocol number
     families: tuple[int, ...]
-    # The packed address, or None for all addresses of ``families``.
-    address: bytes | None
+    address: bytes | None  # packed, or None for all addresses of ``families``
     port: int
 
 
@@ -72,10 +60,7 @@ _PUBLISHED = (("publish4", 4), ("publish6", 6), ("everywhere4", 4), ("everywhere
 
 
 class Firewall:
-    """The tables named ``table`` in one namespace, in every family.
-
-    Methods block; use one thread at a time.
-    """
+    """The tables named ``table``, in every family. Methods block; use one thread at a time."""
 
     def __init__(
         self,
@@ -88,11 +73,11 @@ class Firewall:
         self._echoes = echoes
         self._sets = sets
         self._of_feature = sets is not SETS
-        self._socket = socket or NftSocket(echoes)
+        self.socket = socket or NftSocket(echoes)
         self._declared = re.compile(rf"^\s*(?:add\s+)?table\s+(\w+)\s+{table}(?=\s)", re.MULTILINE)
         self._text = ""
-        self._elements: Elements = {}
-        # The value of NftSocket.epoch at which _text and _elements were known to match the kernel.
+        self.elements: Elements = {}  # the cached contents of our sets
+        # The value of NftSocket.epoch at which _text and elements were known to match the kernel.
         self._epoch: int | None = None
 
     def sibling(self, name: str, sets: Mapping[str, SetSpec]) -> "Firewall":
@@ -101,15 +86,15 @@ class Firewall:
         When a feature's tables are replaced, they keep the set elements that their rules have added. Even the
         largest change to them is one transaction.
         """
-        return Firewall(self._echoes, f"{self.table}_{name}", sets, self._socket)
+        return Firewall(self._echoes, f"{self.table}_{name}", sets, self.socket)
 
     def close(self) -> None:
         """Close the socket."""
-        self._socket.close()
+        self.socket.close()
 
     def is_untouched(self) -> bool:
         """Return whether the tables certainly are as they were last read or written."""
-        return self._epoch == self._socket.epoch()
+        return self._epoch == self.socket.epoch()
 
     def current(self, candidate: str = "") -> tuple[str, Elements]:
         """Return the text that the tables were created from, and their elements. Raises KernelError.
@@ -117,21 +102,21 @@ class Firewall:
         The text is "" if there are no tables. It is UNKNOWN if the rules were modified, or were created
         neither by this process nor from ``candidate``.
         """
-        epoch = self._socket.epoch()
+        epoch = self.socket.epoch()
         if epoch == self._epoch:
-            return self._text, dict(self._elements)
+            return self._text, dict(self.elements)
         families = self._families()
         if not families:
-            self._text, self._elements = "", {}
+            self._text, self.elements = "", {}
         else:
             listing, seal = self._listing(families)
             texts = {_hash(text): text for text in (self._text, candidate) if text}
             if seal is None or seal[1] != listing or seal[0] not in texts:
                 self._epoch = None
                 return UNKNOWN, {}
-            self._text, self._elements = texts[seal[0]], self.held()
+            self._text, self.elements = texts[seal[0]], self.held()
         self._epoch = epoch  # taken before reading, so that a concurrent change forces another read
-        return self._text, dict(self._elements)
+        return self._text, dict(self.elements)
 
     def held(self) -> Elements:
         """Return the elements of our existing sets, even if the rules are unknown. Raises KernelError."""
@@ -150,7 +135,7 @@ class Firewall:
 
     def unlearn(self, elements: Iterable[Element]) -> None:
         """Delete elements that the rules have added. Errors are ignored: they mean that the table is gone."""
-        self._socket.commit(nftelements.delete(self.table, dict.fromkeys(elements, b""), self._sets))
+        self.socket.commit(nftelements.delete(self.table, dict.fromkeys(elements, b""), self._sets))
 
     def set(self, text: str, elements: Mapping[Element, bytes] | None = None) -> bool:
         """Replace the tables with ``text`` and ``elements`` in one transaction. An empty text deletes them.
@@ -163,18 +148,13 @@ class Firewall:
         self._replace(text, elements)
         return True
 
-    @property
-    def elements(self) -> Mapping[Element, bytes]:
-        """The cached contents of our sets."""
-        return self._elements
-
     def change(self, puts: Mapping[Element, bytes], deletes: Mapping[Element, bytes]) -> None:
         """Add and delete elements in one transaction.
 
         If the kernel refuses because another program changed the tables, they are recreated. Raises
         KernelError if that fails too.
         """
-        have = self._elements
+        have = self.elements
         gone = {key: b"" for key in deletes if key in have}
         gone |= {key: b"" for key, data in puts.items() if have.get(key, data) != data}
         new = {key: data for key, data in puts.items() if have.get(key) != data}
@@ -189,50 +169,31 @@ class Firewall:
         if refused:
             self._replace(self._text, have)
 
-    def run(self, script: str) -> None:
-        """Run an nft(8) script that does not change these tables. Raises KernelError."""
-        self._socket.run(script)
-
-    def tables(self) -> list[str]:
-        """Return the names of all tables. Raises KernelError."""
-        return [name for name, _ in self._socket.tables()]
-
-    def has(self, family: str, table: str) -> bool:
-        """Return whether a table exists. Raises KernelError."""
-        return (table, family) in self._socket.tables()
-
-    def generation(self) -> int | None:
-        """Return the ruleset's generation, or None where the kernel has no nftables."""
-        return self._socket.generation()
-
     def _commit(self, gone: Elements, new: Elements) -> list[KernelError]:
         """Delete and then add elements, and return the errors."""
         table, sets = self.table, self._sets
         messages = [*nftelements.delete(table, gone, sets), *nftelements.put(table, new, sets)]
         if not self._of_feature or fits_one_batch(messages):
-            return self._socket.commit(messages)
+            return self.socket.commit(messages)
         try:  # too large for our socket, so use nft(8), which enlarges its buffer to fit the transaction
-            self._socket.run(commands(gone, table, sets, "delete") + commands(new, table, sets))
+            self.socket.run(commands(gone, table, sets, "delete") + commands(new, table, sets))
         except KernelError as error:
             return [error]
         return []
 
     def _replace(self, text: str, elements: Elements) -> None:
-        epoch, self._epoch = self._socket.epoch(), None
+        epoch, self._epoch = self.socket.epoch(), None
         families = dict.fromkeys([*self._families(), *self._declared.findall(text)])
-        # Each table is added first, so that deleting it cannot fail. All of this is one transaction, so there
-        # is no moment without tables.
-        clear = "".join(
-            f"table {family} {self.table}\ndelete table {family} {self.table}\n" for family in families
-        )
-        if self.has("netdev", self.table + _FAST_PATH):
+        # All of this is one transaction, so there is no moment without tables.
+        clear = nfttool.deletion(self.table, families)
+        if (self.table + _FAST_PATH, "netdev") in self.socket.tables():
             clear += f"delete table netdev {self.table}{_FAST_PATH}\n"
-        self._socket.run(clear + script(text, elements | self._learned_to_keep(), self.table, self._sets))
-        self._text, self._elements = "", {}
+        self.socket.run(clear + script(text, elements | self._learned_to_keep(), self.table, self._sets))
+        self._text, self.elements = "", {}
         if created := self._families():
             listing, _ = self._listing(created)
-            self._socket.run(f"add chain {created[0]} {self.table} {PREFIX}seal_{_hash(text)}_{listing}\n")
-        self._text, self._elements, self._epoch = text, elements, epoch
+            self.socket.run(f"add chain {created[0]} {self.table} {PREFIX}seal_{_hash(text)}_{listing}\n")
+        self._text, self.elements, self._epoch = text, elements, epoch
 
     def _learned_to_keep(self) -> Elements:
         """Return the set elements that rules have added and that fit into the new tables' sets."""
@@ -246,10 +207,8 @@ class Firewall:
     def elsewhere(self) -> list[ForeignPort]:
         """Return the ports that other clusters' daemons publish or use for VXLAN here. Raises KernelError."""
         found: list[ForeignPort] = []
-        others = {
-            name for name, family in self._socket.tables() if family == "inet" and _ANOTHERS.match(name)
-        }
-        for table in sorted(others - {self.table}):
+        inet = {name for name, family in self.socket.tables() if family == "inet"}
+        for table in sorted(filter(_ANOTHERS.match, inet - {self.table})):
             found.append(ForeignPort(table, PROTOCOLS["udp"], (4, 6), None, names.vxlan_port(table)))
             for name, family in _PUBLISHED:
                 for of in self._read(table, [name]):
@@ -259,7 +218,7 @@ class Firewall:
         return found
 
     def _families(self) -> list[str]:
-        found = [family for name, family in self._socket.tables() if name == self.table]
+        found = [family for name, family in self.socket.tables() if name == self.table]
         return sorted(found, key=lambda family: (family != "inet", family))
 
     def _listing(self, families: list[str]) -> tuple[str, tuple[str, str] | None]:
@@ -270,7 +229,7 @@ class Firewall:
         seal: tuple[str, str] | None = None
         kept: list[Any] = []
         for family in families:
-            output = self._socket.listing(family, self.table)
+            output = self.socket.listing(family, self.table)
             try:
                 items = nfttool.listed(output)
             except ValueError:
@@ -281,9 +240,7 @@ class Firewall:
                 if match and seal is None:
                     seal = (match[1], match[2])
                 elif kind != "metainfo":
-                    kept.append(
-                        (kind, {key: part for key, part in value.items() if key not in ("handle", "elem")})
-                    )
+                    kept.append((kind, {key: value[key] for key in value if key not in ("handle", "elem")}))
         return _hash(json.dumps(kept, sort_keys=True)), seal
 
     def _read(self, table: str, sets: Sequence[str]) -> Elements:
@@ -294,13 +251,9 @@ class Firewall:
     def _dump(self, table: str, name: str) -> list[bytes]:
         """Dump a set, if it exists. The names that earlier versions gave their sets lack the prefix."""
         for prefix in (PREFIX, ""):
-            try:
-                return self._socket.dump(
-                    nftelements.dump_request(self._sets[name].family, table, prefix + name)
-                )
-            except KernelError as error:
-                if error.errno != errno.ENOENT:
-                    raise
+            request = nftelements.dump_request(self._sets[name].family, table, prefix + name)
+            if chunks := self.socket.dump(request, {errno.ENOENT}):
+                return chunks
         return []
 
 

@@ -26,15 +26,16 @@ NFTA_SET_ELEM_EXPR, NFTA_SET_ELEM_KEY_END = 7, 10
 NFTA_EXPR_DATA, NFTA_COUNTER_PACKETS = 2, 2
 NFTA_DATA_VALUE = 1
 FAMILIES = {"inet": 1, "ip": 2, "arp": 3, "netdev": 5, "bridge": 7, "ip6": 10}
+FAMILY_NAMES = {number: name for name, number in FAMILIES.items()}
 
-_NFGENMSG = struct.Struct("=BBH")  # family, version, resource id
-_GENERATION = struct.Struct(">I")
-BODY_BYTES = frames.HEADER_BYTES + _NFGENMSG.size
+NFGENMSG = struct.Struct(">BxH")  # starts every nfnetlink message: family, version, resource id
+BODY_BYTES = frames.HEADER_BYTES + NFGENMSG.size
+END = frames.request(NFNL_MSG_BATCH_END, 0, NFGENMSG.pack(0, SUBSYSTEM))  # closes and commits a batch
 
 
-def head(family: int = 0, resource: int = 0) -> bytes:
-    """Pack the nfgenmsg header, which follows the netlink header in every nfnetlink message."""
-    return _NFGENMSG.pack(family, 0, resource)
+def request(kind: int, family: str = "", body: bytes = b"", flags: int = 0) -> bytes:
+    """Pack an nf_tables request about the tables of one family, or with "" of all."""
+    return frames.request(SUBSYSTEM << 8 | kind, flags, NFGENMSG.pack(FAMILIES.get(family, 0), 0) + body)
 
 
 def begin(generation: int | None = None) -> bytes:
@@ -42,17 +43,8 @@ def begin(generation: int | None = None) -> bytes:
 
     If ``generation`` is given and the ruleset has another, the kernel refuses the batch with ERESTART.
     """
-    meant = b"" if generation is None else frames.attribute(NFNL_BATCH_GENID, _GENERATION.pack(generation))
-    return frames.request(
-        NFNL_MSG_BATCH_BEGIN, 0, head(0, struct.unpack("=H", struct.pack(">H", SUBSYSTEM))[0]) + meant
-    )
-
-
-def end() -> bytes:
-    """Pack the message that closes and commits a batch."""
-    return frames.request(
-        NFNL_MSG_BATCH_END, 0, head(0, struct.unpack("=H", struct.pack(">H", SUBSYSTEM))[0])
-    )
+    meant = b"" if generation is None else frames.attribute(NFNL_BATCH_GENID, generation.to_bytes(4, "big"))
+    return frames.request(NFNL_MSG_BATCH_BEGIN, 0, NFGENMSG.pack(0, SUBSYSTEM) + meant)
 
 
 def put(table: str, elements: Mapping[Element, bytes], sets: Mapping[str, SetSpec] = SETS) -> list[bytes]:
@@ -67,9 +59,7 @@ def delete(table: str, elements: Mapping[Element, bytes], sets: Mapping[str, Set
 
 def dump_request(family: str, table: str, name: str) -> bytes:
     """Pack the dump request for the set that the kernel knows as ``name``."""
-    return frames.request(
-        SUBSYSTEM << 8 | NFT_MSG_GETSETELEM, 0, head(FAMILIES[family]) + _where(table, name)
-    )
+    return request(NFT_MSG_GETSETELEM, family, _where(table, name))
 
 
 def parse(name: str, chunk: bytes) -> Iterator[tuple[Element, bytes]]:
@@ -87,12 +77,8 @@ def parse_usage(name: str, chunk: bytes) -> Iterator[tuple[Element, Usage]]:
 
 
 def _parse(name: str, chunk: bytes) -> Iterator[tuple[Element, dict[int, bytes]]]:
-    for kind, _, start, stop in frames.split(chunk):
-        if kind != SUBSYSTEM << 8 | NFT_MSG_NEWSETELEM:
-            continue
-        listed = frames.attributes(chunk, start + BODY_BYTES, stop).get(NFTA_SET_ELEM_LIST_ELEMENTS, b"")
-        for one in _list(listed):
-            fields = frames.attributes(one, 0, len(one))
+    for _, said in frames.parse([chunk], SUBSYSTEM << 8 | NFT_MSG_NEWSETELEM, NFGENMSG):
+        for fields in map(frames.attributes, frames.array(said.get(NFTA_SET_ELEM_LIST_ELEMENTS, b""))):
             key = _value(fields.get(NFTA_SET_ELEM_KEY, b""))
             if NFTA_SET_ELEM_KEY_END in fields:
                 key += _value(fields[NFTA_SET_ELEM_KEY_END])
@@ -104,24 +90,19 @@ def _messages(
 ) -> list[bytes]:
     messages = []
     for name, group in itertools.groupby(sorted(elements), lambda element: element.set):
-        spec = sets[name]
-        for some in _chunks(list(group)):
-            packed = b"".join(_element(element.key, elements[element], spec.interval) for element in some)
+        spec, keys = sets[name], list(group)
+        count = min(NFT_ELEMENTS_A_MESSAGE, _LIST_BYTES // (len(keys[0].key) + _ELEMENT_BYTES))
+        for start in range(0, len(keys), count):
+            packed = b"".join(
+                _element(of.key, elements[of], spec.interval) for of in keys[start : start + count]
+            )
             body = _where(table, PREFIX + name) + frames.nested(NFTA_SET_ELEM_LIST_ELEMENTS, packed)
-            messages.append(frames.request(SUBSYSTEM << 8 | kind, flags, head(FAMILIES[spec.family]) + body))
+            messages.append(request(kind, spec.family, body, flags))
     return messages
 
 
-def _chunks(elements: list[Element]) -> Iterator[list[Element]]:
-    count = min(NFT_ELEMENTS_A_MESSAGE, _LIST_BYTES // (len(elements[0].key) + _ELEMENT_BYTES))
-    for start in range(0, len(elements), count):
-        yield elements[start : start + count]
-
-
 def _where(table: str, name: str) -> bytes:
-    return frames.attribute(NFTA_SET_ELEM_LIST_TABLE, table.encode() + b"\0") + frames.attribute(
-        NFTA_SET_ELEM_LIST_SET, name.encode() + b"\0"
-    )
+    return frames.string(NFTA_SET_ELEM_LIST_TABLE, table) + frames.string(NFTA_SET_ELEM_LIST_SET, name)
 
 
 def _element(key: bytes, data: bytes, interval: bool) -> bytes:
@@ -134,16 +115,5 @@ def _element(key: bytes, data: bytes, interval: bool) -> bytes:
     return frames.nested(NFTA_LIST_ELEM, packed)
 
 
-def _list(data: bytes) -> Iterator[bytes]:
-    """Yield the values of attributes that share a type. ``frames.attributes`` would keep only the last."""
-    offset = 0
-    while offset + 4 <= len(data):
-        size, _ = frames.ATTRIBUTE.unpack_from(data, offset)
-        if size < 4:
-            return
-        yield data[offset + 4 : offset + size]
-        offset += (size + 3) & ~3
-
-
 def _value(nested: bytes, kind: int = NFTA_DATA_VALUE) -> bytes:
-    return frames.attributes(nested, 0, len(nested)).get(kind, b"")
+    return frames.attributes(nested).get(kind, b"")

@@ -5,10 +5,11 @@ transactions lead to, so any other value means that another program has committe
 """
 
 import errno
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
 
 from meshd.config import NETLINK_BATCH_BYTES
 from meshd.errors import KernelError
+from meshd.kernel import failures
 from meshd.kernel.firewall import nftelements, nfttool
 from meshd.kernel.firewall.nftelements import SUBSYSTEM
 from meshd.kernel.netlink import frames, netlink
@@ -17,7 +18,6 @@ from meshd.kernel.netlink.own_events import OwnEvents
 NFT_MSG_NEWTABLE, NFT_MSG_GETTABLE, NFT_MSG_NEWGEN, NFT_MSG_GETGEN = 0, 1, 15, 16
 NFTA_TABLE_NAME, NFTA_GEN_ID = 1, 1
 
-_FAMILY_NAMES = {number: name for name, number in nftelements.FAMILIES.items()}
 _NO_NF_TABLES = (errno.EINVAL, errno.EOPNOTSUPP)
 
 
@@ -54,11 +54,10 @@ class NftSocket:
         link = self.link()
         if link is None:
             return None
-        (answer,) = link.get([frames.request(SUBSYSTEM << 8 | NFT_MSG_GETGEN, 0, nftelements.head())])
+        (answer,) = link.get([nftelements.request(NFT_MSG_GETGEN)])
         if isinstance(answer, KernelError):
             return None
-        attributes = frames.attributes(answer, nftelements.BODY_BYTES, len(answer))
-        return int.from_bytes(attributes.get(NFTA_GEN_ID, b""), "big")
+        return int.from_bytes(frames.attributes(answer, nftelements.BODY_BYTES).get(NFTA_GEN_ID, b""), "big")
 
     def commit(self, messages: Sequence[bytes]) -> list[KernelError]:
         """Commit a transaction, and return its errors. See also ``fits_one_batch``.
@@ -70,12 +69,12 @@ class NftSocket:
             return []
         known, self._expected = self._expected, None
         if known is not None and fits_one_batch(messages):
-            refused = link.atomically(messages, nftelements.begin(known), nftelements.end())
+            refused = link.atomically(messages, nftelements.begin(known), nftelements.END)
             if not refused:
                 self._expected = _after(known)
             if not any(error.errno == errno.ERESTART for error in refused):
                 return refused
-        return link.atomically(messages, nftelements.begin(), nftelements.end())
+        return link.atomically(messages, nftelements.begin(), nftelements.END)
 
     def run(self, script: str) -> None:
         """Run an nft(8) script that changes the ruleset, as one transaction. Raises KernelError."""
@@ -90,25 +89,18 @@ class NftSocket:
 
     def tables(self) -> list[tuple[str, str]]:
         """Return the name and family of every table. Raises KernelError."""
-        try:
-            chunks = self.dump(frames.request(SUBSYSTEM << 8 | NFT_MSG_GETTABLE, 0, nftelements.head()))
-        except KernelError as error:
-            if error.errno in _NO_NF_TABLES:
-                return []
-            raise
-        found: list[tuple[str, str]] = []
-        for chunk in chunks:
-            for kind, _, start, end in frames.split(chunk):
-                name = frames.attributes(chunk, start + nftelements.BODY_BYTES, end).get(NFTA_TABLE_NAME, b"")
-                if kind == SUBSYSTEM << 8 | NFT_MSG_NEWTABLE:
-                    family = _FAMILY_NAMES.get(chunk[start + frames.HEADER_BYTES], "")
-                    found.append((name.rstrip(b"\0").decode(errors="replace"), family))
-        return found
+        chunks = self.dump(nftelements.request(NFT_MSG_GETTABLE), _NO_NF_TABLES)
+        return [
+            (frames.text(said.get(NFTA_TABLE_NAME)), nftelements.FAMILY_NAMES.get(family, ""))
+            for (family, _), said in frames.parse(
+                chunks, SUBSYSTEM << 8 | NFT_MSG_NEWTABLE, nftelements.NFGENMSG
+            )
+        ]
 
-    def dump(self, request: bytes) -> list[bytes]:
-        """Send a dump request, and return the received buffers. Raises KernelError."""
+    def dump(self, request: bytes, absent: Container[int]) -> list[bytes]:
+        """Send a dump request, and return the buffers (see netlink.dump_unless). Raises KernelError."""
         link = self.link()
-        return [] if link is None else link.dump(request)
+        return [] if link is None else netlink.dump_unless(link, request, absent)
 
     def link(self) -> netlink.Netlink | None:
         """Return the nfnetlink socket, opening it on first use, or None if the kernel has no nfnetlink."""
@@ -117,7 +109,7 @@ class NftSocket:
                 self._netlink = netlink.Netlink(netlink.NETLINK_NETFILTER)
             except OSError as error:
                 if error.errno != errno.EPROTONOSUPPORT:
-                    raise KernelError("nftables", errno=error.errno or 0, words=str(error)) from None
+                    raise failures.about("nftables", error) from None
             else:
                 self._echoes.port(self._netlink.port_id)
         return self._netlink

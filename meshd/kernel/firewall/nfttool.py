@@ -5,24 +5,20 @@ import json
 import os
 import shutil
 import subprocess
+from collections.abc import Iterable
+from subprocess import PIPE
 from typing import Any
 
 from meshd.errors import KernelError
 from meshd.kernel.netlink.own_events import OwnEvents
 
-# The time limit for one run of nft. Loading 90,000 elements (10,000 local endpoints) takes 2 s on an idle
-# core.
-NFT_TIMEOUT_S = 60.0
+NFT_TIMEOUT_S = 60.0  # per run; loading 90,000 elements (10,000 local endpoints) takes 2 s on an idle core
 
 _SBIN = "/usr/sbin:/sbin"
 
 
 def run(
-    echoes: OwnEvents,
-    arguments: list[str],
-    script: str = "",
-    *,
-    about: str = "the firewall was not changed",
+    echoes: OwnEvents, arguments: list[str], script: str = "", *, about: str = "the firewall was not changed"
 ) -> str:
     """Run nft, and return its output. Raises KernelError with ``about`` and nft's message.
 
@@ -35,13 +31,7 @@ def run(
             "the firewall", "install nftables", errno=errno.ENOENT, words="nft is not installed"
         )
     try:
-        process = subprocess.Popen(
-            [program, *arguments],
-            stdin=subprocess.PIPE,
-            stdout=subprocess.PIPE,
-            stderr=subprocess.PIPE,
-            text=True,
-        )
+        process = subprocess.Popen([program, *arguments], stdin=PIPE, stdout=PIPE, stderr=PIPE, text=True)
     except OSError as error:  # out of descriptors, processes or memory
         raise KernelError(
             about, errno=error.errno or 0, words=f"nft cannot be run: {error.strerror}"
@@ -61,6 +51,17 @@ def run(
         code = errno.EPERM if "not permitted" in words else errno.EINVAL
         raise KernelError(about, errno=code, words=first)
     return output
+
+
+def change(echoes: OwnEvents, commands: list[str], about: str) -> None:
+    """Run nft commands, if there are any, as one transaction. Raises KernelError like ``run``."""
+    if commands:
+        run(echoes, ["-f", "-"], "\n".join(commands) + "\n", about=about)
+
+
+def deletion(table: str, families: Iterable[str]) -> str:
+    """Return the script that deletes tables. It adds each table first, so that deleting it cannot fail."""
+    return "".join(f"table {family} {table}\ndelete table {family} {table}\n" for family in families)
 
 
 def listed(output: str) -> list[dict[str, Any]]:

@@ -13,11 +13,12 @@ import errno
 import re
 import socket
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from meshd.errors import KernelError
+from meshd.kernel import failures
 from meshd.kernel.firewall import foreign, nftelements, nfttool
 from meshd.kernel.firewall.nft import Firewall
 from meshd.kernel.netlink import frames, netlink
@@ -43,7 +44,6 @@ RECEIVE_BYTES = 8 << 20  # a probe causes dozens of events of about 1 KiB each
 EVENT_BYTES_MAX = 1 << 16
 READS_MAX = 100_000  # bounds the read loop if events keep arriving; far more than the buffer holds
 RULES_READ_MAX = 16  # the most rules to look up per flow when searching for one that changed its packets
-_FAMILIES = {number: name for name, number in nftelements.FAMILIES.items()}
 _ARP_REQUEST = bytes((0, 1, 8, 0, 6, 4, 0, 1))  # the header up to the addresses, for IPv4 over Ethernet
 _ARP_REPLY = _ARP_REQUEST[:-1] + b"\2"
 _CHANGES = re.compile(
@@ -73,7 +73,6 @@ _INPUT_CHAIN = {"input": ("input", _FIRST)}
 _ARP_CHAINS = {"arp_in": ("input", _FIRST), "arp_out": ("output", _FIRST)}
 _INGRESS = "ingress"  # this chain, like the ARP chains, only enables tracing in other programs' chains
 _BASE_CHAINS = {*_STAGES, *_INPUT_CHAIN, *_BRIDGE_STAGES, *_ARP_CHAINS, _INGRESS}
-_FAMILIES_WATCHED = ("inet", "bridge", "arp", "netdev")
 
 
 class Rule(NamedTuple):
@@ -88,34 +87,29 @@ class Rule(NamedTuple):
 class FlowTrace(NamedTuple):
     """The result of tracing one flow."""
 
-    # The keys of _STAGES and _BRIDGE_STAGES that the flow's packets reached.
-    stages: frozenset[str] = frozenset()
-    # The rule that dropped a packet, in nft syntax with its chain and table, or "".
-    dropped: str = ""
+    stages: frozenset[str] = frozenset()  # the keys of _STAGES and _BRIDGE_STAGES that the packets reached
+    dropped: str = ""  # the rule that dropped a packet, in nft syntax with its chain and table
     dropped_by: Rule | None = None
-    # Another program's rule that translated or diverted a packet, in nft syntax with its chain and table, or
-    # "".
-    changed: str = ""
+    changed: str = ""  # another program's rule that translated or diverted a packet, in the same form
     changed_by: Rule | None = None
-    # The statement that translated or diverted the packet, such as "dnat".
-    change: str = ""
-    # The number of packets, by stage. Empty if the kernel lost trace events.
-    counts: Mapping[str, int] = {}
+    change: str = ""  # the statement that translated or diverted the packet, such as "dnat"
+    counts: Mapping[str, int] = {}  # the number of packets, by stage; empty if the kernel lost trace events
     # The interface by which the packets came or left, for each stage at which they all used the same one.
     devices: Mapping[str, str] = {}
-    # The packets' firewall mark, by stage.
-    marks: Mapping[str, int] = {}
-    # The destination MAC with which the frames entered a bridge.
-    to_mac: str = ""
-    # The addresses that ARP requests asked for without getting a reply.
-    unresolved: tuple[str, ...] = ()
+    marks: Mapping[str, int] = {}  # the packets' firewall mark, by stage
+    to_mac: str = ""  # the destination MAC with which the frames entered a bridge
+    unresolved: tuple[str, ...] = ()  # the addresses that ARP requests asked for without getting a reply
+
+
+_Chains = dict[str, Mapping[str, tuple[str, int]]]
+"""The hook and priority of a trace's base chains, by family and name."""
 
 
 class PacketWatch:
     """The running traces of one namespace. Their tables' names start with ``table``."""
 
     def __init__(self, firewall: Firewall, echoes: OwnEvents, table: str) -> None:
-        self._firewall = firewall
+        self._socket = firewall.socket
         self._echoes = echoes
         self._table = table + SUFFIX
         self._watches: dict[str, socket.socket] = {}
@@ -127,10 +121,8 @@ class PacketWatch:
         ``flows`` maps each flow's name to nft match expressions. A packet that matches any of them belongs to
         the flow. ``devices`` are the interfaces on which the packets may arrive.
         """
-        try:
+        with failures.converted("watching packets"):
             events = netlink.open_socket(netlink.NETLINK_NETFILTER, RECEIVE_BYTES)
-        except OSError as error:
-            raise KernelError("watching packets", errno=error.errno or 0, words=str(error)) from None
         self._watches[name] = events
         try:
             events.setblocking(False)
@@ -138,7 +130,7 @@ class PacketWatch:
             events.setsockopt(netlink.SOL_NETLINK, netlink.NETLINK_ADD_MEMBERSHIP, NFNLGRP_NFTRACE)
             tables = self._chains(devices)
             self._families[name] = [*tables]
-            self._firewall.run(self._no_table(name, tables) + self._text(name, flows, tables))
+            self._socket.run(nfttool.deletion(self._table + name, tables) + self._text(name, flows, tables))
         except (OSError, KernelError):
             self.end(name)
             raise
@@ -156,7 +148,7 @@ class PacketWatch:
         finally:
             events.close()
             with contextlib.suppress(KernelError):
-                self._firewall.run(self._no_table(name, self._families.pop(name, ())))
+                self._socket.run(nfttool.deletion(self._table + name, self._families.pop(name, ())))
         return {flow: self._sight(trail, complete=complete) for flow, trail in trails.items()}
 
     def _sight(self, trail: "_Trail", *, complete: bool) -> FlowTrace:
@@ -182,25 +174,17 @@ class PacketWatch:
 
     def _sweep(self) -> None:
         """Delete trace tables that a killed daemon left behind."""
-        found = {
-            table.removeprefix(self._table)
-            for table in self._firewall.tables()
-            if table.startswith(self._table)
-        }
-        for name in sorted(found - self._watches.keys()):
-            families = [each for each in _FAMILIES_WATCHED if self._firewall.has(each, self._table + name)]
-            self._firewall.run(self._no_table(name, families))
+        for table, family in self._socket.tables():
+            if table.startswith(self._table) and table.removeprefix(self._table) not in self._watches:
+                self._socket.run(nfttool.deletion(table, [family]))
 
-    def _chains(self, devices: Sequence[str]) -> dict[str, Mapping[str, tuple[str, int]]]:
-        """Return the hook and priority of the base chains, by family and name.
+    def _chains(self, devices: Sequence[str]) -> _Chains:
+        """Choose the base chains of a trace.
 
         The ARP and ingress hooks are watched only if another program uses them: a kernel may lack them, and a
         saved ruleset with a chain that names a device may fail to load.
         """
-        tables: dict[str, Mapping[str, tuple[str, int]]] = {
-            "inet": _STAGES | _INPUT_CHAIN,
-            "bridge": _BRIDGE_STAGES,
-        }
+        tables: _Chains = {"inet": _STAGES | _INPUT_CHAIN, "bridge": _BRIDGE_STAGES}
         try:
             others = foreign.listing(self._echoes, "chain", "chains")
         except KernelError:
@@ -213,12 +197,7 @@ class PacketWatch:
             tables["netdev"] = {_INGRESS: (f"{_INGRESS} devices = {{ {listed} }}", _FIRST)}
         return tables
 
-    def _text(
-        self,
-        name: str,
-        flows: Mapping[str, Sequence[str]],
-        tables: Mapping[str, Mapping[str, tuple[str, int]]],
-    ) -> str:
+    def _text(self, name: str, flows: Mapping[str, Sequence[str]], tables: _Chains) -> str:
         parts: list[str] = []
         for family, chains in tables.items():
             jumps = [
@@ -234,10 +213,6 @@ class PacketWatch:
                 parts += [*(jumps if priority == _FIRST or family == "bridge" else ()), "}"]
             parts.append("}")
         return "\n".join(parts) + "\n"
-
-    def _no_table(self, name: str, families: Iterable[str]) -> str:
-        tables = [f"{family} {self._table}{name}" for family in families]
-        return "".join(f"table {table}\ndelete table {table}\n" for table in tables)
 
     def _rule(self, found: Rule) -> str:
         """Describe a rule, or the policy of a chain that dropped a packet."""
@@ -260,12 +235,9 @@ class _Event(NamedTuple):
     """One nftrace event."""
 
     rule: Rule
-    # The kernel's trace id for the packet.
-    packet: int
-    # The netfilter verdict; negative if the packet merely continues to another rule.
-    verdict: int
-    # All attributes of the message.
-    said: Mapping[int, bytes]
+    packet: int  # the kernel's trace id for the packet
+    verdict: int  # the netfilter verdict; negative if the packet merely continues to another rule
+    said: Mapping[int, bytes]  # all attributes of the message
 
     def number(self, attribute: int) -> int:
         """Return a numeric attribute, or 0 if it is absent."""
@@ -280,30 +252,21 @@ def _read(events: socket.socket) -> Iterator[_Event | None]:
         except BlockingIOError:
             return
         except OSError as error:
-            if error.errno == errno.ENOBUFS:
-                yield None
-                continue
-            raise KernelError("reading the packet trace", errno=error.errno or 0, words=str(error)) from None
-        for kind, _, start, end in frames.split(chunk):
-            if kind == nftelements.SUBSYSTEM << 8 | NFT_MSG_TRACE:
-                yield _event(chunk, start, end)
+            if error.errno != errno.ENOBUFS:
+                raise failures.about("reading the packet trace", error) from None
+            yield None
+        else:
+            found = frames.parse([chunk], nftelements.SUBSYSTEM << 8 | NFT_MSG_TRACE, nftelements.NFGENMSG)
+            yield from (_event(family, said) for (family, _), said in found)
 
 
-def _event(chunk: bytes, start: int, end: int) -> _Event:
-    said = frames.attributes(chunk, start + nftelements.BODY_BYTES, end)
-    verdict = said.get(NFTA_TRACE_POLICY, b"\xff" * 4)
-    if NFTA_TRACE_VERDICT in said:
-        inner = said[NFTA_TRACE_VERDICT]
-        verdict = frames.attributes(inner, 0, len(inner)).get(NFTA_VERDICT_CODE, verdict)
-    table, chain = (
-        said.get(which, b"").rstrip(b"\0").decode(errors="replace")
-        for which in (NFTA_TRACE_TABLE, NFTA_TRACE_CHAIN)
-    )
-    family = _FAMILIES.get(chunk[start + frames.HEADER_BYTES], "")
-    handle, packet = (
-        int.from_bytes(said.get(which, b"")) for which in (NFTA_TRACE_RULE_HANDLE, NFTA_TRACE_ID)
-    )
-    return _Event(Rule(family, table, chain, handle), packet, int.from_bytes(verdict, signed=True), said)
+def _event(family: int, said: Mapping[int, bytes]) -> _Event:
+    policy = said.get(NFTA_TRACE_POLICY, b"\xff" * 4)
+    verdict = frames.within(said, NFTA_TRACE_VERDICT).get(NFTA_VERDICT_CODE, policy)
+    table, chain = frames.text(said.get(NFTA_TRACE_TABLE)), frames.text(said.get(NFTA_TRACE_CHAIN))
+    handle, packet = (int.from_bytes(said.get(each, b"")) for each in (NFTA_TRACE_RULE_HANDLE, NFTA_TRACE_ID))
+    rule = Rule(nftelements.FAMILY_NAMES.get(family, ""), table, chain, handle)
+    return _Event(rule, packet, int.from_bytes(verdict, signed=True), said)
 
 
 @dataclass

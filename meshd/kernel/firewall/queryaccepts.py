@@ -32,11 +32,7 @@ def allow(echoes: OwnEvents, *, write: bool) -> InputChains:
     chains = foreign.listing(echoes, "chain", "chains")
     inputs: InputChains = []
     for chain in chains:
-        if (
-            chain.get("hook") == "input"
-            and chain["family"] in foreign.FAMILIES
-            and not chain["table"].startswith(MARK)
-        ):
+        if foreign.is_on_hook(chain, "input") and not chain["table"].startswith(MARK):
             neighbours = [each["name"] for each in chains if each["table"] == chain["table"]]
             table = foreign.Table(echoes, chain["family"], chain["table"])
             problems += _open(echoes, table, chain, neighbours, write=write)
@@ -63,10 +59,10 @@ def _open(
 ) -> list[tuple[str, str]]:
     """Update one input chain. Return a description and a command for each family that it still drops."""
     place = ForwardChain(chain["family"], chain["table"], chain["name"])
-    own = table.rules(place.chain)
+    own, what = table.rules(place.chain), f"chain {place} {DROPS}"
     ours = [rule for rule in own if rule.get("comment") == COMMENT]
     if not write:
-        _change(echoes, place, [f"delete rule {place} handle {rule['handle']}" for rule in ours])
+        nfttool.change(echoes, [f"delete rule {place} handle {rule['handle']}" for rule in ours], what)
     kept = str(ours) if write else ""
     for rules in table.chains.values():
         rules[:] = [rule for rule in rules if rule.get("comment") != COMMENT]
@@ -80,15 +76,15 @@ def _open(
     ]
     senders, _ = foreign.topology()
     dropped = [family for family in families if not _passes(table, chain, family, senders)]
-    what, owned = f"chain {place} {DROPS}", foreign.is_owned(place.family, place.table)
+    owned = foreign.is_owned(place.family, place.table)
     if owned:
         what += ", and only the program that owns its table can change it"
     elif write:
         # Our evaluation of the chain skips rules that it does not understand, so a default-deny chain gets
         # the accept rules even if the queries seem to pass.
-        denies = chain.get("policy") == "drop" or any(map(verdicts.ends_all, own[-1:]))
+        denies = verdicts.denies_by_default(chain, own)
         try:
-            _change(echoes, place, [_accept(place, each) for each in (families if denies else dropped)])
+            nfttool.change(echoes, [_accept(place, each) for each in (families if denies else dropped)], what)
         except KernelError as error:
             what = error.what
         else:
@@ -127,8 +123,3 @@ def _queries(sender: foreign.Sender) -> Iterator[verdicts.Packet]:
             f"{protocol} dport": NAME_PORT,
             "th dport": NAME_PORT,
         }
-
-
-def _change(echoes: OwnEvents, place: ForwardChain, lines: list[str]) -> None:
-    if lines:
-        nfttool.run(echoes, ["-f", "-"], "\n".join(lines) + "\n", about=f"chain {place} {DROPS}")

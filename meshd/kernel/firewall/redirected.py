@@ -64,11 +64,8 @@ class Flows:
         if frames.HEADER.unpack_from(answer)[1] == frames.NLMSG_ERROR:
             return None
         client, server, port = _TUPLES[len(ip)].unpack_from(answer)
-        return Flow(
-            peer[0] if client == ip else socket.inet_ntop(family, client),
-            port,
-            socket.inet_ntop(family, server),
-        )
+        source = peer[0] if client == ip else socket.inet_ntop(family, client)
+        return Flow(source, port, socket.inet_ntop(family, server))
 
 
 def _request(family: int, protocol: int, local: Any) -> tuple[bytes, bytes, bytes]:
@@ -80,7 +77,7 @@ def _request(family: int, protocol: int, local: Any) -> tuple[bytes, bytes, byte
     ports += attribute(ct.CTA_PROTO_SRC_PORT, local[1].to_bytes(2, "big"))
     ports += attribute(ct.CTA_PROTO_DST_PORT, bytes(2))
     body = nested(ct.CTA_TUPLE_REPLY, nested(ct.CTA_TUPLE_IP, ips) + nested(ct.CTA_TUPLE_PROTO, ports))
-    packed = frames.request(ct.SUBSYSTEM << 8 | ct.IPCTNL_MSG_CT_GET, 0, bytes([family, 0, 0, 0]) + body)
+    packed = ct.request(ct.IPCTNL_MSG_CT_GET, family, body)
     ip_at = _TUPLE_AT + 16 + size
     return packed[:ip_at], packed[ip_at + size : -4], packed[-2:]
 
@@ -92,10 +89,8 @@ def send_unreachable(flow: Flow) -> bool:
     instead, which the redirect table rejects. The kernel then addresses the ICMP error to the container.
     """
     family = socket.AF_INET6 if ":" in flow.client else socket.AF_INET
-    with (
-        contextlib.suppress(OSError),
-        socket.socket(family, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK) as sock,
-    ):
+    kind = socket.SOCK_DGRAM | socket.SOCK_NONBLOCK
+    with contextlib.suppress(OSError), socket.socket(family, kind) as sock:
         sock.setsockopt(*_TRANSPARENT[family], 1)
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_PRIORITY, UNREACHABLE_PRIORITY)
         sock.bind((flow.client, flow.client_port))

@@ -19,8 +19,6 @@ NETCONFA_IFINDEX, NETCONFA_FORWARDING = 1, 2
 NETCONFA_IFINDEX_ALL = -1
 IFLA_INET6_CONF = 2
 DEVCONF_FORWARDING, DEVCONF_ACCEPT_RA = 0, 3
-RTPROT_RA = 9
-IFA_F_PERMANENT = 0x80
 
 _NETCONF = struct.Struct("=B3x")  # struct netconfmsg, padded to 4
 _INT = struct.Struct("=i")
@@ -34,13 +32,10 @@ def read_forwarding(link: netlink.Netlink) -> Forwarding:
         for seen in linkdump.read(link)
         if (not linkdump.marked(seen) or is_lan_bridge(seen.alias)) and seen.name != "lo"
     }
-    routed = _advertised(link)
-    held = addresses.read(link, socket.AF_INET6)
-    expiring = {
-        seen.ifindex
-        for seen in held
-        if seen.scope == addresses.SCOPE_GLOBAL and not seen.flags & IFA_F_PERMANENT
-    }
+    defaults = [route for route in hostroutes.read(link, socket.AF_INET6, table=0) if not route.prefix]
+    routed = {index for each in defaults if each.protocol == hostroutes.RTPROT_RA for index in each.devices}
+    held = [seen for seen in addresses.read(link, socket.AF_INET6) if seen.scope == addresses.SCOPE_GLOBAL]
+    expiring = {seen.ifindex for seen in held if not seen.flags & addresses.IFA_F_PERMANENT}
     devices = [
         Device(names[index], bool(forwarding), accept_ra, index in routed, index in expiring)
         for index, (forwarding, accept_ra) in device_settings(link).items()
@@ -51,11 +46,11 @@ def read_forwarding(link: netlink.Netlink) -> Forwarding:
 
 def _all(link: netlink.Netlink, family: int) -> bool:
     """Return ``conf.all.forwarding``, or False if the kernel lacks the address family."""
-    body = _NETCONF.pack(family) + frames.attribute(NETCONFA_IFINDEX, _INT.pack(NETCONFA_IFINDEX_ALL))
+    body = _NETCONF.pack(family) + frames.s32(NETCONFA_IFINDEX, NETCONFA_IFINDEX_ALL)
     (answer,) = link.get([frames.request(RTM_GETNETCONF, 0, body)])
     if isinstance(answer, KernelError):
         return False
-    found = frames.attributes(answer, frames.HEADER_BYTES + _NETCONF.size, len(answer))
+    found = frames.attributes(answer, frames.HEADER_BYTES + _NETCONF.size)
     return NETCONFA_FORWARDING in found and _INT.unpack(found[NETCONFA_FORWARDING])[0] > 0
 
 
@@ -65,19 +60,8 @@ def device_settings(link: netlink.Netlink) -> dict[int, tuple[int, int]]:
     body = linkdump.IFINFOMSG.pack(socket.AF_INET6, 0, 0, 0, 0)
     chunks = link.dump(frames.request(linkdump.RTM_GETLINK, 0, body))
     for (_, _, index, _, _), said in frames.parse(chunks, linkdump.RTM_NEWLINK, linkdump.IFINFOMSG):
-        inet6 = said.get(linkdump.IFLA_PROTINFO, b"")
-        conf = frames.attributes(inet6, 0, len(inet6)).get(IFLA_INET6_CONF, b"")
+        conf = frames.within(said, linkdump.IFLA_PROTINFO).get(IFLA_INET6_CONF, b"")
         if len(conf) >= 4 * (DEVCONF_ACCEPT_RA + 1):
             values = struct.unpack_from(f"={DEVCONF_ACCEPT_RA + 1}i", conf)
             found[index] = (values[DEVCONF_FORWARDING], values[DEVCONF_ACCEPT_RA])
     return found
-
-
-def _advertised(link: netlink.Netlink) -> set[int]:
-    routes = hostroutes.read(link, socket.AF_INET6, table=0)
-    return {
-        device
-        for route in routes
-        if not route.prefix and route.protocol == RTPROT_RA
-        for device in route.devices
-    }

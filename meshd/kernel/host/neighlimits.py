@@ -14,17 +14,14 @@ from meshd.kernel.netlink import frames, netlink
 RTM_NEWNEIGHTBL, RTM_GETNEIGHTBL = 64, 66
 _NDTMSG = struct.Struct("=Bxxx")
 _NDTA_THRESH3, _NDTA_STATS = 4, 7
-_U32 = struct.Struct("=I")
 _STATS = struct.Struct("=11Q")  # struct ndt_stats; its last field is table_fulls (since Linux 4.2)
 
 
 class NeighLimit(NamedTuple):
     """The limit of one neighbour table."""
 
-    # The maximum number of learned entries. Permanent entries do not count.
-    most: int
-    # How often the table has been full since boot, or 0 if the kernel does not report it.
-    refused: int
+    most: int  # the maximum number of learned entries; permanent entries do not count
+    refused: int  # how often the table has been full since boot, or 0 if the kernel does not report it
 
 
 def read() -> dict[int, NeighLimit]:
@@ -39,11 +36,9 @@ def read() -> dict[int, NeighLimit]:
 
 def parse(chunk: bytes) -> dict[int, NeighLimit]:
     """Parse the limit from the first message in a buffer."""
-    for kind, _, start, end in itertools.islice(frames.split(chunk), 1):
-        told = frames.attributes(chunk, start + frames.HEADER_BYTES + _NDTMSG.size, end)
-        if kind == RTM_NEWNEIGHTBL and _NDTA_THRESH3 in told:
-            (family,) = _NDTMSG.unpack_from(chunk, start + frames.HEADER_BYTES)
+    for (family,), told in itertools.islice(frames.parse([chunk], RTM_NEWNEIGHTBL, _NDTMSG), 1):
+        if _NDTA_THRESH3 in told:
             stats = told.get(_NDTA_STATS, b"")
             refused = _STATS.unpack_from(stats)[-1] if len(stats) >= _STATS.size else 0
-            return {family: NeighLimit(_U32.unpack(told[_NDTA_THRESH3])[0], refused)}
+            return {family: NeighLimit(frames.number(told[_NDTA_THRESH3]), refused)}
     return {}

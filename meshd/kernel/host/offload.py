@@ -9,12 +9,12 @@ import contextlib
 import fcntl
 import socket
 import struct
-import sys
 from collections.abc import Iterable, Iterator, Sequence
 
 import msgspec
 
 from meshd.kernel.devices import linkdump
+from meshd.kernel.netlink import frames
 
 SIOCGIFHWADDR, SIOCETHTOOL = 0x8927, 0x8946
 ETHTOOL_GPERMADDR, MAC_BYTES, LONGEST_MAC = 0x20, 6, 32
@@ -34,10 +34,8 @@ class Device(msgspec.Struct, frozen=True):
     """The offload settings of one device."""
 
     name: str
-    # The driver's name, or "" if the kernel does not report one.
-    driver: str
-    # The features in CHECKSUMS and TUNNELS that are turned on.
-    active: tuple[str, ...]
+    driver: str  # the driver's name, or "" if the kernel does not report one
+    active: tuple[str, ...]  # the features in CHECKSUMS and TUNNELS that are turned on
 
     @property
     def computes(self) -> bool:
@@ -50,8 +48,12 @@ def read(any_socket: int, names: Iterable[str]) -> list[Device]:
 
     ``any_socket`` is the descriptor of a socket for the ioctls.
     """
-    found = [_read(any_socket, name) for name in names]
-    return [device for device in found if device is not None]
+    found = []
+    for name in names:
+        with contextlib.suppress(OSError):
+            active = tuple(_active(any_socket, name))
+            found.append(Device(name, _driver(any_socket, name), active))
+    return found
 
 
 def stack(seen: Iterable[linkdump.LinkInfo], tops: Iterable[int]) -> list[str]:
@@ -76,16 +78,12 @@ def stack(seen: Iterable[linkdump.LinkInfo], tops: Iterable[int]) -> list[str]:
     return [*found.values()]
 
 
-def _read(any_socket: int, name: str) -> Device | None:
-    try:
-        active = tuple(_active(any_socket, name))
-    except OSError:
-        return None
+def _driver(any_socket: int, name: str) -> str:
     try:
         told = _ask(any_socket, name, struct.pack("=I", ETHTOOL_GDRVINFO).ljust(_DRVINFO_BYTES, b"\0"))
     except OSError:
-        told = bytes(_DRVINFO_BYTES)
-    return Device(name, _text(told[_DRIVER_AT : _DRIVER_AT + _STRING_BYTES]), active)
+        return ""
+    return frames.text(told[_DRIVER_AT : _DRIVER_AT + _STRING_BYTES])
 
 
 def _active(any_socket: int, name: str) -> Iterator[str]:
@@ -97,7 +95,7 @@ def _active(any_socket: int, name: str) -> Iterator[str]:
     head = struct.pack("=II", ETHTOOL_GFEATURES, blocks)
     features = _ask(any_socket, name, head + bytes(blocks * _BLOCK.size))[len(head) :]
     for number in range(count):
-        called = _text(strings[number * _STRING_BYTES : (number + 1) * _STRING_BYTES])
+        called = frames.text(strings[number * _STRING_BYTES : (number + 1) * _STRING_BYTES])
         _, _, active, _ = _BLOCK.unpack_from(features, number // 32 * _BLOCK.size)
         if called in CHECKSUMS + TUNNELS and active >> number % 32 & 1:
             yield called
@@ -109,34 +107,21 @@ def _ask(any_socket: int, name: str, request: bytes) -> bytes:
     return buffer.tobytes()
 
 
-def _text(value: bytes) -> str:
-    return value.partition(b"\0")[0].decode(errors="replace")
-
-
 def address(devices: Sequence[str]) -> bytes:
     """Return a MAC address that identifies this machine even after a reinstall, or b"" if there is none.
 
     ``devices`` are the underlay's interfaces. The first permanent MAC among them is preferred, because the
     MAC of a bridge or bond changes with its ports. The fallback is the first device's current MAC.
     """
-    try:
-        with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
-            found = [*_permanent(sock, devices), *_present(sock, devices[:1])]
-    except OSError:  # out of file descriptors
-        return b""
-    return next((each for each in found if any(each)), b"")
-
-
-def _permanent(sock: socket.socket, devices: Sequence[str]) -> Iterator[bytes]:
+    found = []
     head = struct.pack("=II", ETHTOOL_GPERMADDR, LONGEST_MAC)
-    for name in devices:
-        with contextlib.suppress(OSError):  # the device is gone, or is not a NIC
-            told = _ask(sock.fileno(), name, head + bytes(LONGEST_MAC))
-            yield told[len(head) : len(head) + int.from_bytes(told[4:8], sys.byteorder)]
-
-
-def _present(sock: socket.socket, devices: Sequence[str]) -> Iterator[bytes]:
-    for name in devices:
-        with contextlib.suppress(OSError):
+    # An OSError means that a device is gone or is not a NIC, or that no file descriptor is left.
+    with contextlib.suppress(OSError), socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
+        for name in devices:
+            with contextlib.suppress(OSError):
+                told = _ask(sock.fileno(), name, head + bytes(LONGEST_MAC))
+                found.append(told[len(head) : len(head) + frames.number(told[4:8])])
+        for name in devices[:1]:
             told = fcntl.ioctl(sock, SIOCGIFHWADDR, struct.pack("16s24x", name.encode()))
-            yield told[18 : 18 + MAC_BYTES]  # after the name and sa_family
+            found.append(told[18 : 18 + MAC_BYTES])  # after the name and sa_family
+    return next(filter(any, found), b"")

@@ -5,11 +5,13 @@ linux/inet_diag.h, linux/sock_diag.h.
 """
 
 import errno
+import itertools
 import socket
 import struct
+from contextlib import closing
 from typing import NamedTuple
 
-from meshd.errors import KernelError
+from meshd.kernel import failures
 from meshd.kernel.netlink import frames, netlink
 
 NETLINK_SOCK_DIAG = 4
@@ -29,16 +31,12 @@ _UNKNOWN = (errno.ENOENT, errno.EOPNOTSUPP, errno.EINVAL, errno.EPROTONOSUPPORT)
 class Listener(NamedTuple):
     """A socket that occupies a port."""
 
-    # The IP protocol number.
-    protocol: int
+    protocol: int  # the IP protocol number
     families: tuple[int, ...]
-    # The packed local address, or None for all addresses of ``families``.
-    address: bytes | None
+    address: bytes | None  # the packed local address, or None for all addresses of ``families``
     port: int
-    # The socket's owner.
-    uid: int
-    # The inode by which /proc/PID/fd refers to the socket.
-    inode: int = 0
+    uid: int  # the socket's owner
+    inode: int = 0  # the inode by which /proc/PID/fd refers to the socket
 
 
 def listeners() -> list[Listener]:
@@ -48,39 +46,25 @@ def listeners() -> list[Listener]:
     except OSError as error:
         if error.errno in _UNKNOWN:
             return []  # the kernel lacks sock_diag
-        raise KernelError("reading sockets", errno=error.errno or 0, words=str(error)) from None
+        raise failures.about("reading sockets", error) from None
     found: list[Listener] = []
-    try:
-        for protocol, state in _STATES.items():
-            for family in (socket.AF_INET, socket.AF_INET6):
-                request = _REQUEST.pack(family, protocol, 0, 1 << state)
-                try:
-                    chunks = link.dump(frames.request(SOCK_DIAG_BY_FAMILY, 0, request))
-                except KernelError as error:
-                    if error.errno not in _UNKNOWN:
-                        raise
-                    continue
-                for chunk in chunks:
-                    found += [
-                        _read(protocol, chunk, start, end)
-                        for kind, _, start, end in frames.split(chunk)
-                        if kind == SOCK_DIAG_BY_FAMILY
-                    ]
-    finally:
-        link.close()
+    with closing(link):
+        for protocol, family in itertools.product(_STATES, (socket.AF_INET, socket.AF_INET6)):
+            request = _REQUEST.pack(family, protocol, 0, 1 << _STATES[protocol])
+            chunks = netlink.dump_unless(link, frames.request(SOCK_DIAG_BY_FAMILY, 0, request), _UNKNOWN)
+            found += [_read(protocol, message) for message in frames.messages(chunks, SOCK_DIAG_BY_FAMILY)]
     return found
 
 
-def _read(protocol: int, chunk: bytes, start: int, end: int) -> Listener:
-    start += frames.HEADER_BYTES
-    port, _, address, _ = _ANSWER.unpack_from(chunk, start)
-    uid, inode = struct.unpack_from("=II", chunk, start + _UID_AT)
+def _read(protocol: int, message: bytes) -> Listener:
+    port, _, address, _ = _ANSWER.unpack_from(message)
+    uid, inode = struct.unpack_from("=II", message, _UID_AT)
     families: tuple[int, ...]
-    if chunk[start] == socket.AF_INET:
+    if message[0] == socket.AF_INET:
         families, address = (4,), address[:4]
     elif address.startswith(_MAPPED):
         families, address = (4,), address[12:]
     else:
-        only = frames.attributes(chunk, start + _ANSWER_BYTES, end).get(INET_DIAG_SKV6ONLY, b"\0")
+        only = frames.attributes(message, _ANSWER_BYTES).get(INET_DIAG_SKV6ONLY, b"\0")
         families = (4, 6) if not any(address) and not any(only) else (6,)
     return Listener(protocol, families, address if any(address) else None, port, uid, inode)

@@ -5,7 +5,6 @@ plan/host/ownaddress.py chooses the address.
 
 import ipaddress
 import socket
-import struct
 from collections.abc import Iterable, Mapping
 
 import msgspec
@@ -13,6 +12,7 @@ import msgspec
 from meshd.config import MTU_DEFAULT, ROUTE_PROTOCOL
 from meshd.errors import KernelError
 from meshd.kernel.devices import linkdump
+from meshd.kernel.devices.linkdump import LinkInfo
 from meshd.kernel.host import offload
 from meshd.kernel.netlink import frames, netlink
 from meshd.kernel.rows import addresses, hostroutes
@@ -24,24 +24,17 @@ from meshd.plan.host.ownaddress import AddressCriteria, Held
 INWARD = ("dummy", "vxlan")
 """Device kinds whose addresses other hosts cannot reach, such as kube-proxy's or another overlay's."""
 
-_PASSING = addresses.IFA_F_TEMPORARY | addresses.IFA_F_DEPRECATED | addresses.IFA_F_TENTATIVE
-
 
 class Underlay(msgspec.Struct, frozen=True):
     """The address and interfaces that carry this host's overlay traffic."""
 
     address: str
     device: str
-    # The MTU of ``device`` in bytes. If that is lo, the smallest MTU among the default routes' devices.
-    mtu: int
-    # The prefixes that the host routes, as sorted strings.
-    routes: tuple[str, ...]
-    # The devices through which packets leave, and their lower devices, such as a bond's ports.
-    cards: tuple[str, ...] = ()
-    # Whether ``device`` is up and has a carrier.
-    up: bool = True
-    # All addresses of this host.
-    held: tuple[Held, ...] = ()
+    mtu: int  # of ``device``, in bytes; if that is lo, the smallest MTU among the default routes' devices
+    routes: tuple[str, ...]  # the prefixes that the host routes, sorted
+    cards: tuple[str, ...] = ()  # the devices through which packets leave, and their ports or parents
+    up: bool = True  # ``device`` is up and has a carrier
+    held: tuple[Held, ...] = ()  # all addresses of this host
 
 
 def read_underlay(link: netlink.Netlink, wanted: AddressCriteria, mark: str) -> Underlay:
@@ -71,7 +64,7 @@ def read_underlay(link: netlink.Netlink, wanted: AddressCriteria, mark: str) -> 
     mtu, leave_by = holder.mtu, [holder.ifindex]
     # An address on lo is announced by a routing daemon, and packets leave by the default routes' devices.
     if holder.ifindex in loopback:
-        out = [r for r in routes[socket.AF_INET if len(ip) == 4 else socket.AF_INET6] if r.prefix == 0]
+        out = [r for r in routes[frames.family(ip)] if r.prefix == 0]
         leave_by = [i for r in out for i in r.devices if i in devices]
         mtu = min((devices[i].mtu for i in leave_by), default=MTU_DEFAULT)
     cards = offload.stack(devices.values(), leave_by)
@@ -86,18 +79,15 @@ def source_towards(link: netlink.Netlink, destination: bytes, device: int = 0) -
     ``device`` restricts the lookup to one ifindex. Return None if there is no route, or if the destination is
     one of this host's own addresses.
     """
-    family = socket.AF_INET if len(destination) == 4 else socket.AF_INET6
-    body = RTMSG.pack(family, 8 * len(destination), 0, 0, 0, 0, 0, 0, 0)
-    body += frames.attribute(RTA_DST, destination)
-    if device:
-        body += frames.attribute(RTA_OIF, struct.pack("=i", device))
+    body = hostroutes.header(frames.family(destination), 8 * len(destination))
+    body += frames.attribute(RTA_DST, destination) + (frames.u32(RTA_OIF, device) if device else b"")
     (answer,) = link.get([frames.request(RTM_GETROUTE, 0, body)])
     if isinstance(answer, KernelError) or RTMSG.unpack_from(answer, frames.HEADER_BYTES)[7] != RTN_UNICAST:
         return None
-    return frames.attributes(answer, frames.HEADER_BYTES + RTMSG.size, len(answer)).get(RTA_PREFSRC)
+    return frames.attributes(answer, frames.HEADER_BYTES + RTMSG.size).get(RTA_PREFSRC)
 
 
-def _with_masters(name: str, devices: Mapping[int, linkdump.LinkInfo]) -> set[int]:
+def _with_masters(name: str, devices: Mapping[int, LinkInfo]) -> set[int]:
     """Return the ifindexes of a device and of any bridge or bond above it, which would hold its address.
 
     ``name`` may be an alternative name.
@@ -112,10 +102,7 @@ def _with_masters(name: str, devices: Mapping[int, linkdump.LinkInfo]) -> set[in
 
 
 def _told(
-    held: Iterable[addresses.AddressInfo],
-    devices: Mapping[int, linkdump.LinkInfo],
-    ours: set[int],
-    here: set[int],
+    held: Iterable[addresses.AddressInfo], devices: Mapping[int, LinkInfo], ours: set[int], here: set[int]
 ) -> list[Held]:
     """Describe each address for ownaddress.choose."""
     bridged = {seen.master for seen in devices.values() if seen.kind not in ("veth", "tun", "vxlan")}
@@ -130,8 +117,7 @@ def _told(
             prefix=each.prefix,
             card=devices[each.ifindex].name,
             here=each.ifindex in here,
-            lasting=len(each.ip) == 4
-            or not each.flags & _PASSING,  # in IPv4, the "temporary" flag means "secondary"
+            lasting=each.lasting,
             outward=each.ifindex not in ours | inward,
         )
         for each in held
@@ -148,6 +134,4 @@ def _own_prefixes(routes: Iterable[hostroutes.RouteInfo], excluded: set[int]) ->
         if not (route.via and route.protocol == ROUTE_PROTOCOL)  # skip our routes to remote ipvlans
     }
     kept = [n for n in networks if not (n.is_link_local or n.is_multicast or n.is_loopback)]
-    return tuple(
-        str(n) for n in sorted(kept, key=lambda n: (n.version, n.network_address.packed, n.prefixlen))
-    )
+    return tuple(map(str, sorted(kept, key=lambda n: (n.version, n.network_address.packed, n.prefixlen))))

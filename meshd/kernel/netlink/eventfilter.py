@@ -24,7 +24,6 @@ _TYPE_AT, _PORT_AT, _FAMILY_AT, _IFINDEX_AT, _PROTOCOL_AT = 4, 12, 16, 20, 21
 _STATE_AT, _FLAGS_AT = 24, 26
 _KERNEL = 0  # the port id in events that the kernel itself causes
 _SO_ATTACH_FILTER = 26
-_INSTRUCTION_BYTES = 8
 
 
 def program(port_id: int, filled: int = 0) -> list[Instruction]:
@@ -66,7 +65,7 @@ def _as_read(layout: str, value: int) -> int:
 
 def attach(sock: socket.socket, port_id: int, filled: int = 0) -> None:
     """Attach the filter to ``sock``, replacing any previous one. Raises OSError."""
-    packed = pack(program(port_id, filled))
-    buffer = ctypes.create_string_buffer(packed, len(packed))
-    head = struct.pack("@HP", len(packed) // _INSTRUCTION_BYTES, ctypes.addressof(buffer))
+    instructions = program(port_id, filled)
+    buffer = ctypes.create_string_buffer(pack(instructions))
+    head = struct.pack("@HP", len(instructions), ctypes.addressof(buffer))
     sock.setsockopt(socket.SOL_SOCKET, _SO_ATTACH_FILTER, head)

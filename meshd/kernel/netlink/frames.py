@@ -1,7 +1,9 @@
 """Packs and splits netlink messages and their attributes. Layouts: linux/netlink.h."""
 
+import socket
 import struct
-from collections.abc import Iterable, Iterator
+import sys
+from collections.abc import Iterable, Iterator, Mapping
 
 NLMSG_ERROR, NLMSG_DONE = 2, 3
 REQUEST, ACK, DUMP_INTR = 0x1, 0x4, 0x10
@@ -16,6 +18,14 @@ HEADER_BYTES = HEADER.size
 ATTRIBUTE = struct.Struct("=HH")  # length including this 4-byte header, type
 _U32_ATTRIBUTE = struct.Struct("=HHI")
 
+Parsed = tuple[tuple[int, ...], dict[int, bytes]]
+"""The fields of a message's fixed header, and its attributes by type."""
+
+
+def family(ip: bytes) -> socket.AddressFamily:
+    """Return the address family of a packed IP address."""
+    return socket.AF_INET if len(ip) == 4 else socket.AF_INET6
+
 
 def attribute(kind: int, value: bytes) -> bytes:
     """Pack one attribute, padded to 4 bytes."""
@@ -27,14 +37,25 @@ def u32(kind: int, value: int) -> bytes:
     return _U32_ATTRIBUTE.pack(_U32_ATTRIBUTE.size, kind, value)
 
 
+def s32(kind: int, value: int) -> bytes:
+    """Pack an attribute that holds a signed 32-bit number in host byte order."""
+    return u32(kind, value & 0xFFFFFFFF)
+
+
+def string(kind: int, value: str) -> bytes:
+    """Pack an attribute that holds a NUL-terminated string."""
+    return attribute(kind, value.encode() + b"\0")
+
+
 def nested(kind: int, packed: bytes) -> bytes:
     """Pack an attribute that contains other attributes."""
     return attribute(kind | NESTED, packed)
 
 
-def attributes(data: bytes | memoryview, start: int, end: int) -> dict[int, bytes]:
+def attributes(data: bytes | memoryview, start: int = 0, end: int = 0) -> dict[int, bytes]:
     """Return the attributes in ``data[start:end]`` by type, with the nesting and byte-order bits cleared."""
     found: dict[int, bytes] = {}
+    end = end or len(data)
     while start + 4 <= end:
         size, kind = ATTRIBUTE.unpack_from(data, start)
         if size < 4 or start + size > end:
@@ -42,6 +63,29 @@ def attributes(data: bytes | memoryview, start: int, end: int) -> dict[int, byte
         found[kind & TYPE_MASK] = bytes(data[start + 4 : start + size])
         start += (size + 3) & ~3
     return found
+
+
+def within(found: Mapping[int, bytes], kind: int) -> dict[int, bytes]:
+    """Return the attributes that are nested in the attribute ``kind``; none if it is missing."""
+    return attributes(found[kind]) if kind in found else {}
+
+
+def array(data: bytes) -> Iterator[bytes]:
+    """Yield the values of attributes that share a type. ``attributes`` would keep only the last."""
+    start = 0
+    while start + 4 <= len(data) and (size := ATTRIBUTE.unpack_from(data, start)[0]) >= 4:
+        yield data[start + 4 : start + size]
+        start += (size + 3) & ~3
+
+
+def number(value: bytes | None) -> int:
+    """Parse an unsigned attribute in host byte order; a missing one is 0."""
+    return int.from_bytes(value, sys.byteorder) if value else 0
+
+
+def text(value: bytes | None) -> str:
+    """Parse a NUL-terminated string; a missing one is ""."""
+    return value.partition(b"\0")[0].decode(errors="replace") if value else ""
 
 
 def request(kind: int, flags: int, body: bytes) -> bytes:
@@ -60,15 +104,17 @@ def split(chunk: bytes) -> Iterator[tuple[int, int, int, int]]:
         offset += (length + 3) & ~3
 
 
-def parse(
-    chunks: Iterable[bytes], kind: int, head: struct.Struct
-) -> Iterator[tuple[tuple[int, ...], dict[int, bytes]]]:
-    """Yield the fixed header's fields and the attributes of each message of type ``kind`` in the buffers."""
+def messages(chunks: Iterable[bytes], kind: int) -> Iterator[bytes]:
+    """Yield each message of type ``kind`` in the buffers, without its netlink header."""
     for chunk in chunks:
         for found, _, start, end in split(chunk):
             if found == kind:
-                body = start + HEADER_BYTES
-                yield head.unpack_from(chunk, body), attributes(chunk, body + head.size, end)
+                yield chunk[start + HEADER_BYTES : end]
+
+
+def parse(chunks: Iterable[bytes], kind: int, head: struct.Struct) -> Iterator[Parsed]:
+    """Parse each message of type ``kind`` in the buffers. ``head`` is the layout of its fixed header."""
+    return ((head.unpack_from(body), attributes(body, head.size)) for body in messages(chunks, kind))
 
 
 def alike(chunk: bytes) -> int:

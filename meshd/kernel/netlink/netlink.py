@@ -11,8 +11,8 @@ import os
 import socket
 import struct
 from array import array
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import closing, contextmanager
+from collections.abc import Callable, Container, Iterator, Sequence
+from contextlib import closing, contextmanager, suppress
 from typing import NamedTuple
 
 from meshd import config
@@ -59,6 +59,32 @@ def open_socket(protocol: int, receive_bytes: int) -> socket.socket:
     return sock
 
 
+class _Answers:
+    """The kernel's answers to the requests numbered ``first`` to ``last``, by the request's index."""
+
+    def __init__(self, first: int, last: int) -> None:
+        self._first, self._last = first, last
+        self.errors: dict[int, KernelError] = {}
+        self.replies: dict[int, bytes] = {}
+
+    def add(self, chunk: bytes | None) -> bool:
+        """Add the answers in a received buffer. Return whether the last request has been acknowledged."""
+        if chunk is None:
+            raise OSError(errno.EMSGSIZE, "answer larger than the receive buffer")
+        for kind, flags, start, end in frames.split(chunk):
+            answered = _SEQUENCE.unpack_from(chunk, start + _SEQUENCE_AT)[0]
+            if not self._first <= answered <= self._last:
+                continue
+            if kind != frames.NLMSG_ERROR:
+                self.replies[answered - self._first] = chunk[start:end]
+                continue
+            if _SIGNED.unpack_from(chunk, start + frames.HEADER_BYTES)[0]:
+                self.errors[answered - self._first] = _refusal(chunk, start, end, flags)
+            if answered == self._last:
+                return True
+        return False
+
+
 class Netlink:
     """A netlink request socket. Only one thread may use it at a time."""
 
@@ -68,14 +94,9 @@ class Netlink:
         self._sock.setsockopt(SOL_NETLINK, NETLINK_CAP_ACK, 1)  # omit the request from error replies
         seconds, micros = divmod(int(NETLINK_REPLY_S * 1_000_000), 1_000_000)
         self._sock.setsockopt(socket.SOL_SOCKET, SO_RCVTIMEO, struct.pack("@ll", seconds, micros))
-        # Whether the kernel applies the filters in dump requests (Linux 4.20). Older ones return everything.
-        self.strict = True
-        try:
+        with suppress(OSError):  # before Linux 4.20, the filters in dump requests are ignored
             self._sock.setsockopt(SOL_NETLINK, NETLINK_GET_STRICT_CHK, 1)
-        except OSError:
-            self.strict = False
-        # The port id that the events of this socket's changes carry.
-        self.port_id: int = self._sock.getsockname()[0]
+        self.port_id: int = self._sock.getsockname()[0]  # the events of this socket's changes carry this id
         self._next = 1
         self._buffer = bytearray(_RECEIVE_BYTES)
 
@@ -111,8 +132,7 @@ class Netlink:
             if error.errno == errno.ENODEV:
                 return None
             raise _failed(error) from None
-        index: int = _IFREQ.unpack(found)[1]
-        return index
+        return int(_IFREQ.unpack(found)[1])
 
     def transact(self, messages: Sequence[bytes]) -> list[KernelError | None]:
         """Send requests, and return each one's error or None. A failed request does not stop the others.
@@ -121,14 +141,14 @@ class Netlink:
         """
         answers: list[KernelError | None] = [None] * len(messages)
         for start, batch in _batches(messages):
-            for index, error in self._exchange(batch)[0].items():
+            for index, error in self._exchange(batch).errors.items():
                 answers[start + index] = error
         return answers
 
     def transact_run(self, data: bytearray, count: int, batch: int) -> list[KernelError | None]:
         """Like ``transact``, for ``count`` concatenated requests of equal length, ``batch`` per send."""
         size = len(data) // count
-        errors, _ = self._ask(data, [size] * count, batch * size)
+        errors = self._ask(data, [size] * count, batch * size).errors
         return [errors.get(index) for index in range(count)] if errors else [None] * count
 
     def atomically(self, messages: Sequence[bytes], begin: bytes, end: bytes) -> list[KernelError]:
@@ -138,31 +158,30 @@ class Netlink:
         one that fails. The last request asks for the acknowledgement, because kernels before 6.10 never
         acknowledge ``end``.
         """
-        for batch in _by_bytes(messages):
+        for _, batch in _batches(messages):
             first = self._number(len(batch) + 2)
             data = bytearray(b"".join([begin, *batch, end]))
             _number_all(data, [*map(len, [begin, *batch, end])], first)
             data[len(data) - len(end) - len(batch[-1]) + 6] |= frames.ACK
-            last = first + len(batch)
-            errors: dict[int, KernelError] = {}
+            answers = _Answers(first, first + len(batch))
             try:
                 self.send(data)
-                while not self._sort(self._receive(), first, last, errors, {}) and 0 not in errors:
+                while not answers.add(self._receive()) and 0 not in answers.errors:
                     pass
             except OSError as error:
-                self._drain(first, last, errors, {})
-                errors.setdefault(0, _failed(error))
-            if errors:
-                return list(errors.values())
+                self._drain(answers)
+                answers.errors.setdefault(0, _failed(error))
+            if answers.errors:
+                return list(answers.errors.values())
         return []
 
     def get(self, messages: Sequence[bytes]) -> list[bytes | KernelError]:
         """Send requests that are answered by one message each; return the answers, header included."""
         answers: list[bytes | KernelError] = []
         for _, batch in _batches(messages):
-            errors, replies = self._exchange(batch)
+            found = self._exchange(batch)
             for index in range(len(batch)):
-                answer = errors.get(index) or replies.get(index)
+                answer = found.errors.get(index) or found.replies.get(index)
                 answers.append(answer or KernelError("netlink", errno=errno.ENODATA, words="no answer"))
         return answers
 
@@ -181,11 +200,8 @@ class Netlink:
             read += chunks
         if not settled:
             return read
-        raise KernelError(
-            "reading the kernel's state",
-            errno=errno.EINTR,
-            words="every attempt was interrupted by concurrent changes",
-        )
+        words = "every attempt was interrupted by concurrent changes"
+        raise KernelError("reading the kernel's state", errno=errno.EINTR, words=words)
 
     def dump_once(self, message: bytes, take: Callable[[bytes], None]) -> bool:
         """Send a dump request, and pass each buffer to ``take`` while the kernel fills the next.
@@ -194,25 +210,21 @@ class Netlink:
         """
         try:
             number, whole = self.begin_dump(message), True
-        except OSError as error:
-            raise _failed(error) from None
-        while True:
-            try:
+            while True:
                 chunk = self._receive()
-            except OSError as error:
-                self._drain(1, 0, {}, {})
-                raise _failed(error) from None
-            if chunk is None:
-                whole = False
-                continue
-            if _SEQUENCE.unpack_from(chunk, 8)[0] != number:
-                continue  # left over from an earlier, aborted exchange
-            piece = dump_piece(chunk)
-            whole &= not piece.interrupted
-            if piece.messages:
-                take(piece.messages)
-            if piece.last:
-                return whole
+                if chunk is None:
+                    whole = False
+                # A buffer with another sequence number is left over from an earlier, aborted exchange.
+                elif _SEQUENCE.unpack_from(chunk, _SEQUENCE_AT)[0] == number:
+                    piece = dump_piece(chunk)
+                    whole &= not piece.interrupted
+                    if piece.messages:
+                        take(piece.messages)
+                    if piece.last:
+                        return whole
+        except OSError as error:
+            self._drain(_Answers(1, 0))
+            raise _failed(error) from None
 
     def begin_dump(self, message: bytes) -> int:
         """Send a dump request, and return its sequence number. Raises OSError.
@@ -227,68 +239,32 @@ class Netlink:
         self.send(data)
         return number
 
-    def _exchange(self, batch: Sequence[bytes]) -> tuple[dict[int, KernelError], dict[int, bytes]]:
-        """Send a batch; return errors and replies by index."""
+    def _exchange(self, batch: Sequence[bytes]) -> _Answers:
         return self._ask(bytearray(b"".join(batch)), [*map(len, batch)])
 
-    def _ask(
-        self, data: bytearray, sizes: Sequence[int], cut: int = 0
-    ) -> tuple[dict[int, KernelError], dict[int, bytes]]:
-        """Send concatenated requests of the given ``sizes``, and return errors and replies by index.
-
-        ``cut`` is the number of bytes per send, or 0 to send everything at once.
-        """
+    def _ask(self, data: bytearray, sizes: Sequence[int], cut: int = 0) -> _Answers:
+        """Send concatenated requests of the given ``sizes``: ``cut`` bytes per send, or all at once."""
         first = self._number(len(sizes))
         _number_all(data, sizes, first)
-        number = first + len(sizes) - 1
         data[len(data) - sizes[-1] + 6] |= frames.ACK
-        errors: dict[int, KernelError] = {}
-        replies: dict[int, bytes] = {}
+        answers = _Answers(first, first + len(sizes) - 1)
         try:
             if cut:
                 mmsg.send(self.fileno(), data, cut)
             else:
                 self.send(data)
-            while not self._sort(self._receive(), first, number, errors, replies):
+            while not answers.add(self._receive()):
                 pass
         except OSError as error:
             # Acknowledgements were lost (ENOBUFS) or nothing was sent. Requests without an answer count as
             # failed; the next reconciliation finds out whether they took effect.
             lost = _failed(error)
-            self._drain(first, number, errors, replies)
-            errors = {index: errors.get(index, lost) for index in range(len(sizes)) if index not in replies}
-        return errors, replies
+            self._drain(answers)
+            unanswered = (index for index in range(len(sizes)) if index not in answers.replies)
+            answers.errors = {index: answers.errors.get(index, lost) for index in unanswered}
+        return answers
 
-    def _sort(
-        self,
-        chunk: bytes | None,
-        first: int,
-        last: int,
-        errors: dict[int, KernelError],
-        replies: dict[int, bytes],
-    ) -> bool:
-        """Add a buffer's answers for sequence numbers ``first`` to ``last`` to ``errors`` and ``replies``.
-
-        Return whether the last request has been acknowledged.
-        """
-        if chunk is None:
-            raise OSError(errno.EMSGSIZE, "answer larger than the receive buffer")
-        for kind, flags, start, end in frames.split(chunk):
-            answered = _SEQUENCE.unpack_from(chunk, start + 8)[0]
-            if not first <= answered <= last:
-                continue
-            if kind != frames.NLMSG_ERROR:
-                replies[answered - first] = chunk[start:end]
-                continue
-            if _SIGNED.unpack_from(chunk, start + frames.HEADER_BYTES)[0]:
-                errors[answered - first] = _refusal(chunk, start, end, flags)
-            if answered == last:
-                return True
-        return False
-
-    def _drain(
-        self, first: int, last: int, errors: dict[int, KernelError], replies: dict[int, bytes]
-    ) -> None:
+    def _drain(self, answers: _Answers) -> None:
         """Read all queued messages.
 
         After an overflow, the kernel drops every message until the queue is empty (net/netlink/af_netlink.c,
@@ -296,9 +272,7 @@ class Netlink:
         """
         while True:
             try:
-                self._sort(self._receive(socket.MSG_DONTWAIT), first, last, errors, replies)
-            except BlockingIOError:
-                return
+                answers.add(self._receive(socket.MSG_DONTWAIT))
             except OSError as error:
                 if error.errno not in (errno.ENOBUFS, errno.EMSGSIZE):
                     return
@@ -322,6 +296,16 @@ class Netlink:
             self._buffer = bytearray(size * 2)
             return None
         return bytes(memoryview(self._buffer)[:size])
+
+
+def dump_unless(link: Netlink, message: bytes, absent: Container[int]) -> list[bytes]:
+    """Like Netlink.dump, but return nothing if the errno is in ``absent``: the kernel has no such objects."""
+    try:
+        return link.dump(message)
+    except KernelError as error:
+        if error.errno in absent:
+            return []
+        raise
 
 
 def first_of_dump(message: bytes) -> bytes:
@@ -349,8 +333,7 @@ def dump_piece(chunk: bytes) -> DumpPiece:
     """Check a dump's buffer for an interruption and for the end marker. Raises KernelError on an error."""
     interrupted = False
     for kind, flags, start, end in frames.split(chunk[: frames.alike(chunk) or len(chunk)]):
-        if flags & frames.DUMP_INTR:
-            interrupted = True
+        interrupted |= bool(flags & frames.DUMP_INTR)
         if kind in (frames.NLMSG_DONE, frames.NLMSG_ERROR):
             if end - start >= 20 and _SIGNED.unpack_from(chunk, start + frames.HEADER_BYTES)[0] < 0:
                 raise _refusal(chunk, start, end, flags)
@@ -386,18 +369,6 @@ def _batches(messages: Sequence[bytes]) -> Iterator[tuple[int, Sequence[bytes]]]
         start += len(batch)
 
 
-def _by_bytes(messages: Sequence[bytes]) -> Iterator[list[bytes]]:
-    """Split requests into batches of at most NETLINK_BATCH_BYTES, but at least one request each."""
-    run: list[bytes] = []
-    for message in messages:
-        if run and sum(map(len, run)) + len(message) > config.NETLINK_BATCH_BYTES:
-            yield run
-            run = []
-        run.append(message)
-    if run:
-        yield run
-
-
 def _refusal(chunk: bytes, start: int, end: int, flags: int) -> KernelError:
     """Build an error from the errno and message in an NLMSG_ERROR or a failed NLMSG_DONE."""
     code = -_SIGNED.unpack_from(chunk, start + frames.HEADER_BYTES)[0]
@@ -407,9 +378,7 @@ def _refusal(chunk: bytes, start: int, end: int, flags: int) -> KernelError:
         if struct.unpack_from("=H", chunk, start + 4)[0] == frames.NLMSG_ERROR:
             (original,) = _SEQUENCE.unpack_from(chunk, where)
             where += frames.HEADER_BYTES if flags & frames.CAPPED else (original + 3) & ~3
-        text = frames.attributes(chunk, where, end).get(frames.NLMSGERR_ATTR_MSG)
-        if text:
-            words = text.rstrip(b"\0").decode(errors="replace")
+        words = frames.text(frames.attributes(chunk, where, end).get(frames.NLMSGERR_ATTR_MSG)) or words
     return KernelError("the kernel refused", errno=code, words=words)
 
 

@@ -28,12 +28,8 @@ ECHO_DEVICE_S = 2.0
 
 _CHILDREN = 8
 
-# Empty sets in OwnEvents._rows are pruned when it has this many, or twice as many as the last pruning left.
-_SORTS_MAX = 4096
-
-# Expired entries in OwnEvents._devices are pruned when it has this many, or twice as many as the last pruning
-# left.
-_DEVICES_MAX = 1024
+# OwnEvents._rows and ._devices are pruned at these sizes, or at twice the size that the last pruning left.
+_SORTS_MAX, _DEVICES_MAX = 4096, 1024
 
 Lead = int | bytes | None
 RowNote = tuple[str, bool, int, bytes, Lead]
@@ -44,10 +40,8 @@ class OwnEvents:
     """Remembers ("notes") our own changes until their kernel events have been read."""
 
     def __init__(self) -> None:
-        # Whether a Watch is reading kernel events. Without one, our changes are not remembered.
-        self.listens = False
-        # Whether ops are being applied right now.
-        self.at_work = False
+        self.listens = False  # a Watch is reading kernel events; without one, our changes are not remembered
+        self.at_work = False  # ops are being applied right now
         self.fill: Callable[[int], None] | None = None
         """Set by Watch: makes its socket filter drop new FDB entries' events for an ifindex (0: none)."""
         self._rows: dict[tuple[str, bool, int, Lead], set[bytes]] = {}
@@ -83,14 +77,12 @@ class OwnEvents:
         Reading the events takes longer than writing the entries. The next reconciliation finds any changes
         that other programs made in the meantime.
         """
-        fill = self.fill if ifindex else None
-        if fill is not None:
-            fill(ifindex)
+        fill = self.fill if ifindex and self.fill else lambda _: None
+        fill(ifindex)
         try:
             yield
         finally:
-            if fill is not None:
-                fill(0)
+            fill(0)
 
     def row(self, note: RowNote) -> None:
         """Expect the event for an entry that we are about to write or delete."""

@@ -22,12 +22,12 @@ import msgspec
 import trio
 
 from meshd.errors import KernelError
+from meshd.kernel import failures
 from meshd.kernel.devices import linkdump
-from meshd.kernel.firewall import forwardaccepts, nft
+from meshd.kernel.firewall import forwardaccepts, nftelements, nftsocket
 from meshd.kernel.netlink import eventfilter, frames, netlink
 from meshd.kernel.netlink.own_events import OwnEvents
-from meshd.kernel.rows import addresses, hostroutes, rows
-from meshd.kernel.wireguard import barrier
+from meshd.kernel.rows import addresses, hostroutes, rows, rules
 from meshd.plan import names
 from meshd.plan.changes.rowevents import EntryEvent, RowKey
 from meshd.plan.objects import FdbTarget, Link, NeighKey
@@ -59,28 +59,14 @@ class KernelEvent(msgspec.Struct, frozen=True):
     # attributed to the port's bridge.
     index: int = 0
     name: str = ""
-    # True if the object was deleted.
-    gone: bool = False
-    # True if this daemon made the change.
-    mine: bool = False
-    # For an FDB or neighbour event, the entry's key.
-    row: RowKey | None = None
-    # For an FDB or neighbour event, the entry's new value.
-    told: EntryEvent | None = None
-
-    @property
-    def overrun(self) -> bool:
-        """Return False, which distinguishes this class from Overrun."""
-        return False
+    gone: bool = False  # the object was deleted
+    mine: bool = False  # this daemon made the change
+    row: RowKey | None = None  # for an FDB or neighbour event, the entry's key
+    told: EntryEvent | None = None  # for an FDB or neighbour event, the entry's new value
 
 
 class Overrun(msgspec.Struct, frozen=True):
     """The kernel dropped events because its buffer was full: anything may have changed."""
-
-    @property
-    def overrun(self) -> bool:
-        """Return True, which distinguishes this class from KernelEvent."""
-        return True
 
 
 class Watch:
@@ -100,7 +86,7 @@ class Watch:
         port_id: int | None = None,
         table: str = names.MARK,
     ) -> None:
-        self._table = table.encode()
+        self._table = table
         self._echoes = echoes
         self._own = own
         self._queue: collections.deque[KernelEvent | Overrun] = collections.deque()
@@ -119,9 +105,7 @@ class Watch:
             self._know(_read_devices(netlink.Netlink()))
         except OSError as error:
             self.close()
-            raise KernelError(
-                "watching the kernel", errno=error.errno or 0, words=error.strerror or str(error)
-            ) from None
+            raise failures.about("watching the kernel", error) from None
         except KernelError:
             self.close()
             raise
@@ -194,11 +178,7 @@ class Watch:
                     self._missed = True
                     self._queue.append(Overrun())
                     continue
-                if (
-                    parse == self._nftables
-                    and not self._own
-                    and self._echoes.is_port(frames.HEADER.unpack_from(self._buffer)[4])
-                ):
+                if parse == self._nftables and not self._own and self._is_from_us(self._buffer):
                     # Skip our own transaction unparsed. It has one message per set element, and a media
                     # server may publish thousands of ports.
                     continue
@@ -210,10 +190,13 @@ class Watch:
             else:
                 self._more = True
 
+    def _is_from_us(self, chunk: bytes | bytearray, start: int = 0) -> bool:
+        return self._echoes.is_port(frames.HEADER.unpack_from(chunk, start)[4])
+
     def _rtnetlink(self, kind: int, chunk: bytes, start: int, end: int) -> KernelEvent | None:
         if kind in (rows.RTM_NEWNEIGH, rows.RTM_DELNEIGH):
             return self._row(chunk if end - start == len(chunk) else chunk[start:end])
-        mine = self._echoes.is_port(frames.HEADER.unpack_from(chunk, start)[4])
+        mine = self._is_from_us(chunk, start)
         if kind in (linkdump.RTM_NEWLINK, linkdump.RTM_DELLINK):
             return self._link(kind == linkdump.RTM_DELLINK, mine, chunk, start, end)
         if kind in (hostroutes.RTM_NEWROUTE, hostroutes.RTM_DELROUTE):
@@ -221,10 +204,10 @@ class Watch:
             name = self._name(index)
             mine = mine or (gone and self._echoes.leaving(name))
             return KernelEvent("route", index, name, gone, mine) if index else None
-        if kind in (barrier.RTM_NEWRULE, barrier.RTM_DELRULE):  # IPv6 rules may divert encrypted networks
-            return KernelEvent("route", gone=kind == barrier.RTM_DELRULE, mine=mine)
+        if kind in (rules.RTM_NEWRULE, rules.RTM_DELRULE):  # IPv6 rules may divert encrypted networks
+            return KernelEvent("route", gone=kind == rules.RTM_DELRULE, mine=mine)
         if kind in (addresses.RTM_NEWADDR, addresses.RTM_DELADDR):
-            address = addresses.parse_event(chunk, start, end)
+            address = addresses.parse_one(chunk[start + frames.HEADER_BYTES : end])
             put = kind == addresses.RTM_NEWADDR
             note = ("addr", put, address.ifindex, address.ip, address.prefix)
             name = self._name(address.ifindex)
@@ -257,12 +240,9 @@ class Watch:
         else:
             noted = self._echoes.take_row(("neigh", put, row.ifindex, row.dst or b"", None))
         name = self._name(row.ifindex)
-        mine = noted or self._echoes.is_port(port_id)
-        mine = mine or (not put and self._echoes.leaving(name))
+        mine = noted or self._echoes.is_port(port_id) or (not put and self._echoes.leaving(name))
         key = rows.fdb_key(row, name) if fdb else NeighKey(name, row.dst or b"")
-        told = (
-            EntryEvent(gone=True) if not put else EntryEvent(self._says(row), bridge=self._name(row.master))
-        )
+        told = EntryEvent(self._says(row), bridge=self._name(row.master)) if put else EntryEvent(gone=True)
         index = row.ifindex if row.ifindex in self._ours else row.master
         return KernelEvent("fdb" if fdb else "neighbour", index, self._name(index), not put, mine, key, told)
 
@@ -288,7 +268,7 @@ class Watch:
                 return None  # joining or leaving a bridge causes a separate link event
             seen = known._replace(port=port)
         else:
-            seen = linkdump.parse(chunk, start, end)
+            seen = linkdump.parse_body(chunk[start + frames.HEADER_BYTES : end])
         if not gone and seen == self._devices.get(seen.ifindex):
             return None  # nothing changed, as in half of the events that an attach causes
         before = self._devices.pop(seen.ifindex, None)
@@ -309,29 +289,25 @@ class Watch:
 
     def _visible(self, seen: linkdump.LinkInfo) -> object:
         """Return the properties of a device that can differ from the desired state."""
-        plain = (seen.name, seen.up, seen.mtu, seen.mac, seen.master)
-        return plain, self._link_of(seen)
+        return seen.name, seen.up, seen.mtu, seen.mac, seen.master, self._link_of(seen)
 
     def _link_of(self, seen: linkdump.LinkInfo) -> Link | None:
         return linkdump.to_link(seen, self._name(seen.master) or None, self._name(seen.peer) or None)
 
     def _nftables(self, kind: int, chunk: bytes, start: int, end: int) -> KernelEvent | None:
-        if kind >> 8 != nft.SUBSYSTEM or kind & 0xFF == nft.NFT_MSG_NEWGEN:
+        if kind >> 8 != nftelements.SUBSYSTEM or kind & 0xFF == nftsocket.NFT_MSG_NEWGEN:
             return None
         said = frames.attributes(chunk, start + frames.HEADER_BYTES + 4, end)
         # A feature's table is named like our main table, plus "_" and a suffix.
-        ours = said.get(_TABLE_NAME, b"").rstrip(b"\0").partition(b"_")[0] == self._table
+        ours = frames.text(said.get(_TABLE_NAME)).partition("_")[0] == self._table
         if not ours and not self._is_forward_chain(kind & 0xFF, said, chunk[start:end]):
             return None
-        return KernelEvent("firewall", mine=self._echoes.is_port(frames.HEADER.unpack_from(chunk, start)[4]))
+        return KernelEvent("firewall", mine=self._is_from_us(chunk, start))
 
     def _is_forward_chain(self, kind: int, said: dict[int, bytes], message: bytes) -> bool:
         """Return whether a change to a foreign table may affect a forward chain or our accept rules."""
         if kind in _CHAIN_CHANGES:
-            return (
-                _CHAIN_HOOK in said
-                or said.get(_CHAIN_NAME, b"").rstrip(b"\0") == forwardaccepts.DOCKER_USER.encode()
-            )
+            return _CHAIN_HOOK in said or frames.text(said.get(_CHAIN_NAME)) == forwardaccepts.DOCKER_USER
         return forwardaccepts.PURPOSE.encode() in message
 
     def _name(self, index: int) -> str:
@@ -340,10 +316,8 @@ class Watch:
 
 
 def _read_devices(link: netlink.Netlink) -> list[linkdump.LinkInfo]:
-    try:
+    with contextlib.closing(link):
         return linkdump.read(link)
-    finally:
-        link.close()
 
 
 def _lost_its_name(before: str, now: str) -> bool:

@@ -16,20 +16,18 @@ from meshd.plan.objects import Addr
 RTM_NEWADDR, RTM_DELADDR, RTM_GETADDR = 20, 21, 22
 IFA_ADDRESS, IFA_LOCAL, IFA_CACHEINFO, IFA_FLAGS, IFA_TARGET_NETNSID, IFA_PROTO = 1, 2, 6, 8, 10, 11
 IFA_F_TEMPORARY, IFA_F_NODAD, IFA_F_DEPRECATED, IFA_F_TENTATIVE = 0x01, 0x02, 0x20, 0x40
-IFA_F_OPTIMISTIC, IFA_F_DADFAILED = 0x04, 0x08
+IFA_F_OPTIMISTIC, IFA_F_DADFAILED, IFA_F_PERMANENT = 0x04, 0x08, 0x80
 IFA_F_UNSURE = IFA_F_TENTATIVE | IFA_F_OPTIMISTIC  # duplicate address detection is still running
 SCOPE_GLOBAL, SCOPE_LINK = 0, 253
 
-_IFADDRMSG = struct.Struct("=BBBBi")  # family, prefix length, flags, scope, ifindex
-_U32 = struct.Struct("=I")
-_S32 = struct.Struct("=i")
+IFADDRMSG = struct.Struct("=BBBBi")  # family, prefix length, flags, scope, ifindex
 _PROTO = frames.attribute(IFA_PROTO, bytes((ROUTE_PROTOCOL,)))
-_NODAD = frames.attribute(IFA_FLAGS, _U32.pack(IFA_F_NODAD))
+NODAD = frames.u32(IFA_FLAGS, IFA_F_NODAD)
 
 
-def _message(kind: int, flags: int, addr: Addr, index: Mapping[str, int], more: bytes) -> bytes:
-    family = socket.AF_INET if len(addr.ip) == 4 else socket.AF_INET6
-    body = _IFADDRMSG.pack(family, addr.prefix, 0, SCOPE_GLOBAL, index[addr.dev])
+def request(kind: int, flags: int, addr: Addr, ifindex: int, more: bytes = b"") -> bytes:
+    """Pack a request about an address on the device ``ifindex``. ``more`` holds further attributes."""
+    body = IFADDRMSG.pack(frames.family(addr.ip), addr.prefix, 0, SCOPE_GLOBAL, ifindex)
     body += frames.attribute(IFA_LOCAL, addr.ip) + frames.attribute(IFA_ADDRESS, addr.ip)
     return frames.request(kind, flags, body + more)
 
@@ -41,26 +39,26 @@ def put(addrs: Iterable[Addr], index: Mapping[str, int]) -> list[bytes]:
     """
     how = frames.CREATE | frames.REPLACE
     return [
-        _message(RTM_NEWADDR, how, addr, index, _PROTO + (_NODAD if len(addr.ip) == 16 else b""))
+        request(RTM_NEWADDR, how, addr, index[addr.dev], _PROTO + (NODAD if len(addr.ip) == 16 else b""))
         for addr in addrs
     ]
 
 
-def put_expiring(addr: Addr, index: Mapping[str, int], seconds: int) -> bytes:
+def put_expiring(addr: Addr, ifindex: int, seconds: int) -> bytes:
     """Pack a request for an IPv6 address that expires after ``seconds`` and lacks our protocol number."""
     lifetimes = frames.attribute(IFA_CACHEINFO, struct.pack("=4I", seconds, seconds, 0, 0))
-    return _message(RTM_NEWADDR, frames.CREATE | frames.REPLACE, addr, index, _NODAD + lifetimes)
+    return request(RTM_NEWADDR, frames.CREATE | frames.REPLACE, addr, ifindex, NODAD + lifetimes)
 
 
 def delete(addrs: Iterable[Addr], index: Mapping[str, int]) -> list[bytes]:
     """Pack delete requests."""
-    return [_message(RTM_DELADDR, 0, addr, index, b"") for addr in addrs]
+    return [request(RTM_DELADDR, 0, addr, index[addr.dev]) for addr in addrs]
 
 
 def dump_request(family: int = socket.AF_UNSPEC, *, nsid: int | None = None) -> bytes:
     """Pack a dump request, for the namespace with the id ``nsid`` if one is given."""
-    there = b"" if nsid is None else frames.attribute(IFA_TARGET_NETNSID, _S32.pack(nsid))
-    return frames.request(RTM_GETADDR, 0, _IFADDRMSG.pack(family, 0, 0, 0, 0) + there)
+    there = b"" if nsid is None else frames.s32(IFA_TARGET_NETNSID, nsid)
+    return frames.request(RTM_GETADDR, 0, IFADDRMSG.pack(family, 0, 0, 0, 0) + there)
 
 
 class AddressInfo(NamedTuple):
@@ -71,13 +69,22 @@ class AddressInfo(NamedTuple):
     prefix: int
     scope: int
     flags: int
-    # IFA_PROTO, or None if the kernel does not report it.
-    protocol: int | None
+    protocol: int | None  # IFA_PROTO, or None if the kernel does not report it
+
+    @property
+    def lasting(self) -> bool:
+        """Whether the address is usable and will stay. In IPv4, IFA_F_TEMPORARY only means "secondary"."""
+        return len(self.ip) == 4 or not self.flags & (IFA_F_TEMPORARY | IFA_F_DEPRECATED | IFA_F_TENTATIVE)
 
 
 def read(link: netlink.Netlink, family: int = socket.AF_UNSPEC) -> list[AddressInfo]:
     """Read the addresses of all devices; see linkdump.read. Raises KernelError."""
     return [*dict.fromkeys(parse(link.dump(dump_request(family), settled=False)))]
+
+
+def local(link: netlink.Netlink) -> set[bytes]:
+    """Return every address of the namespace, packed. Raises KernelError."""
+    return {seen.ip for seen in read(link)}
 
 
 def unmarked(link: netlink.Netlink, addrs: Iterable[Addr], index: Mapping[str, int]) -> list[Addr]:
@@ -88,7 +95,7 @@ def unmarked(link: netlink.Netlink, addrs: Iterable[Addr], index: Mapping[str, i
     found = []
     for addr in addrs:
         if len(addr.ip) == 4:
-            on_device = _IFADDRMSG.pack(socket.AF_INET, 0, 0, 0, index[addr.dev])
+            on_device = IFADDRMSG.pack(socket.AF_INET, 0, 0, 0, index[addr.dev])
             there = parse(link.dump(frames.request(RTM_GETADDR, 0, on_device), settled=False))
             wanted = (index[addr.dev], addr.ip, addr.prefix)
             if any(seen[:3] == wanted and seen.protocol != ROUTE_PROTOCOL for seen in there):
@@ -103,20 +110,13 @@ def reports_protocols(everything: Iterable[AddressInfo]) -> bool:
 
 def parse(chunks: Iterable[bytes]) -> list[AddressInfo]:
     """Parse the buffers of an address dump."""
-    return [
-        parse_event(chunk, start, end)
-        for chunk in chunks
-        for kind, _, start, end in frames.split(chunk)
-        if kind == RTM_NEWADDR
-    ]
+    return [*map(parse_one, frames.messages(chunks, RTM_NEWADDR))]
 
 
-def parse_event(chunk: bytes, start: int, end: int) -> AddressInfo:
-    """Parse one address message, including its header."""
-    _, prefix, flags, scope, index = _IFADDRMSG.unpack_from(chunk, start + frames.HEADER_BYTES)
-    found = frames.attributes(chunk, start + frames.HEADER_BYTES + _IFADDRMSG.size, end)
+def parse_one(message: bytes) -> AddressInfo:
+    """Parse one address message, without its netlink header."""
+    _, prefix, flags, scope, index = IFADDRMSG.unpack_from(message)
+    found = frames.attributes(message, IFADDRMSG.size)
     ip = found.get(IFA_LOCAL) or found.get(IFA_ADDRESS) or b""
-    if IFA_FLAGS in found:
-        (flags,) = _U32.unpack(found[IFA_FLAGS])
     protocol = found[IFA_PROTO][0] if IFA_PROTO in found else None
-    return AddressInfo(index, ip, prefix, scope, flags, protocol)
+    return AddressInfo(index, ip, prefix, scope, frames.number(found.get(IFA_FLAGS)) or flags, protocol)

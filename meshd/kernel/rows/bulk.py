@@ -14,12 +14,9 @@ from meshd.plan.objects import BROADCAST, FdbKey, FdbTarget, NeighKey
 class Run(NamedTuple):
     """A buffer of requests for similar entries."""
 
-    # The concatenated messages.
-    data: bytearray
-    # Each entry's MAC.
-    macs: Sequence[bytes]
-    # Each FDB entry's remote VTEP. Empty if all entries have the same target.
-    leads: Sequence[bytes] = ()
+    data: bytearray  # the concatenated messages
+    macs: Sequence[bytes]  # each entry's MAC
+    leads: Sequence[bytes] = ()  # each FDB entry's remote VTEP; empty if all entries have the same target
 
 
 def put_fdb(

@@ -7,12 +7,10 @@ these, so replacing one of our routes never replaces a foreign one.
 import errno
 import socket
 import struct
-import sys
 from collections.abc import Iterable, Iterator, Mapping
 from typing import NamedTuple
 
 from meshd.config import ROUTE_PROTOCOL
-from meshd.errors import KernelError
 from meshd.kernel.netlink import frames, netlink
 from meshd.plan.objects import Route
 
@@ -21,31 +19,35 @@ ROUTE_METRIC = 7947  # the default metric of our routes; unusual, so we never re
 RTM_NEWROUTE, RTM_DELROUTE, RTM_GETROUTE = 24, 25, 26
 RTA_DST, RTA_OIF, RTA_GATEWAY, RTA_PRIORITY, RTA_PREFSRC, RTA_MULTIPATH, RTA_TABLE = 1, 4, 5, 6, 7, 9, 15
 RT_TABLE_MAIN, RTN_UNICAST, RT_SCOPE_UNIVERSE, RT_SCOPE_LINK = 254, 1, 0, 253
+RTPROT_KERNEL, RTPROT_STATIC, RTPROT_RA = 2, 4, 9
 
 RTMSG = struct.Struct("=BBBBBBBBI")  # family, dst and src length, tos, table, protocol, scope, type, flags
 HOP = struct.Struct("=HBBi")  # struct rtnexthop: length, flags, weight - 1, ifindex
 
 
-def _message(kind: int, flags: int, route: Route, index: Mapping[str, int]) -> bytes:
-    family = socket.AF_INET if len(route.ip) == 4 else socket.AF_INET6
-    body = RTMSG.pack(
-        family,
-        route.prefix or 8 * len(route.ip),
-        0,
-        0,
-        RT_TABLE_MAIN,
-        ROUTE_PROTOCOL,
-        RT_SCOPE_UNIVERSE if route.via else RT_SCOPE_LINK,
-        RTN_UNICAST,
-        0,
+def header(
+    family: int, bits: int = 0, *, source_bits: int = 0, table: int = 0, protocol: int = 0, scope: int = 0,
+    kind: int = 0, flags: int = 0,
+) -> bytes:  # fmt: skip
+    """Pack struct rtmsg. ``bits`` is the destination's prefix length."""
+    return RTMSG.pack(family, bits, source_bits, 0, table, protocol, scope, kind, flags)
+
+
+def unicast(ip: bytes, bits: int, protocol: int, *, on_link: bool) -> bytes:
+    """Pack the header of a unicast route to ``ip``. It is in the main table, unless RTA_TABLE follows."""
+    scope = RT_SCOPE_LINK if on_link else RT_SCOPE_UNIVERSE
+    return header(
+        frames.family(ip), bits, table=RT_TABLE_MAIN, protocol=protocol, scope=scope, kind=RTN_UNICAST
     )
+
+
+def _message(kind: int, flags: int, route: Route, index: Mapping[str, int]) -> bytes:
+    body = unicast(route.ip, route.prefix or 8 * len(route.ip), ROUTE_PROTOCOL, on_link=not route.via)
     body += frames.attribute(RTA_DST, route.ip) + frames.u32(RTA_OIF, index[route.dev])
     body += frames.u32(RTA_PRIORITY, route.metric or ROUTE_METRIC)
     if route.table:
         body += frames.u32(RTA_TABLE, route.table)
-    body += (
-        frames.attribute(RTA_GATEWAY, route.via) if route.via else frames.attribute(RTA_PREFSRC, route.source)
-    )
+    body += frames.attribute(RTA_GATEWAY if route.via else RTA_PREFSRC, route.via or route.source)
     return frames.request(kind, flags, body)
 
 
@@ -61,8 +63,7 @@ def delete(routes: Iterable[Route], index: Mapping[str, int]) -> list[bytes]:
 
 def dump_request(family: int, table: int, protocol: int = 0) -> bytes:
     """Pack a dump request. ``protocol`` 0 selects routes of any protocol."""
-    body = RTMSG.pack(family, 0, 0, 0, 0, protocol, 0, 0, 0)
-    return frames.request(RTM_GETROUTE, 0, body + frames.u32(RTA_TABLE, table))
+    return frames.request(RTM_GETROUTE, 0, header(family, protocol=protocol) + frames.u32(RTA_TABLE, table))
 
 
 def parse_event(chunk: bytes, start: int, end: int) -> int:
@@ -70,22 +71,18 @@ def parse_event(chunk: bytes, start: int, end: int) -> int:
     at = start + frames.HEADER_BYTES
     if RTMSG.unpack_from(chunk, at)[5] != ROUTE_PROTOCOL:
         return 0
-    return int.from_bytes(frames.attributes(chunk, at + RTMSG.size, end).get(RTA_OIF, b""), sys.byteorder)
+    return frames.number(frames.attributes(chunk, at + RTMSG.size, end).get(RTA_OIF))
 
 
 class RouteInfo(NamedTuple):
     """A unicast route as the kernel reports it."""
 
-    # The destination; the unspecified address for a default route.
-    ip: bytes
+    ip: bytes  # the destination; the unspecified address for a default route
     prefix: int
-    # The ifindex of each outgoing device.
-    devices: tuple[int, ...]
+    devices: tuple[int, ...]  # the ifindex of each outgoing device
     metric: int
-    # The gateway, or b"" if there is none.
-    via: bytes
-    # The preferred source address, or b"" if there is none.
-    source: bytes
+    via: bytes  # the gateway, or b"" if there is none
+    source: bytes  # the preferred source address, or b"" if there is none
     protocol: int
 
 
@@ -93,35 +90,26 @@ def read(
     link: netlink.Netlink, family: int, table: int = RT_TABLE_MAIN, protocol: int = 0
 ) -> list[RouteInfo]:
     """Read an address family's routes. A ``table`` or ``protocol`` of 0 selects all. Raises KernelError."""
-    try:
-        return parse(link.dump(dump_request(family, table, protocol)), table)
-    except KernelError as error:
-        if error.errno != errno.ENOENT:  # a table exists only once it has had a route
-            raise
-        return []
+    absent = {errno.ENOENT}  # a table exists only once it has had a route
+    return parse(netlink.dump_unless(link, dump_request(family, table, protocol), absent), table)
 
 
 def parse(chunks: Iterable[bytes], only: int = RT_TABLE_MAIN) -> list[RouteInfo]:
     """Parse the unicast routes in a dump, from the table ``only`` or, if that is 0, from all tables."""
     found: list[RouteInfo] = []
-    for (family, prefix, _, _, table, protocol, _, kind, _), said in frames.parse(
-        chunks, RTM_NEWROUTE, RTMSG
-    ):
-        if only in (0, _number(said, RTA_TABLE, table)) and kind == RTN_UNICAST:
+    for head, said in frames.parse(chunks, RTM_NEWROUTE, RTMSG):
+        family, prefix, _, _, table, protocol, _, kind, _ = head
+        if only in (0, frames.number(said.get(RTA_TABLE)) or table) and kind == RTN_UNICAST:
             ip = said.get(RTA_DST) or bytes(4 if family == socket.AF_INET else 16)
             via, source = said.get(RTA_GATEWAY, b""), said.get(RTA_PREFSRC, b"")
-            metric = _number(said, RTA_PRIORITY, 0)
+            metric = frames.number(said.get(RTA_PRIORITY))
             found.append(RouteInfo(ip, prefix, tuple(_devices(said)), metric, via, source, protocol))
     return found
 
 
-def _number(said: Mapping[int, bytes], which: int, default: int) -> int:
-    return int.from_bytes(said[which], sys.byteorder) if which in said else default
-
-
 def _devices(said: Mapping[int, bytes]) -> Iterator[int]:
     if RTA_OIF in said:
-        yield _number(said, RTA_OIF, 0)
+        yield frames.number(said[RTA_OIF])
     yield from (index for _, _, index, _ in hops(said.get(RTA_MULTIPATH, b"")))
 
 

@@ -9,7 +9,6 @@ import struct
 from collections.abc import Iterable
 
 from meshd.config import ROUTE_PROTOCOL, VXLAN_PORT
-from meshd.errors import KernelError
 from meshd.kernel.netlink import frames, netlink
 
 # Earlier versions' nexthop ids were this base plus 23 bits of hash(host id), plus 0x800000 for a group.
@@ -20,9 +19,8 @@ NEXTHOP_BASE_OTHERS = 0x80000000
 RTM_NEWNEXTHOP, RTM_DELNEXTHOP, RTM_GETNEXTHOP = 104, 105, 106
 NHA_ID, NHA_FDB = 1, 11
 
-_NHMSG = struct.Struct("=BBBBI")  # family, scope, protocol, reserved, flags
-_U32 = struct.Struct("=I")
-_UNSUPPORTED = {errno.EOPNOTSUPP, errno.EINVAL, errno.EPROTONOSUPPORT}
+NHMSG = struct.Struct("=BBBBI")  # family, scope, protocol, reserved, flags
+_UNSUPPORTED = {errno.EOPNOTSUPP, errno.EINVAL, errno.EPROTONOSUPPORT}  # before Linux 5.3
 _GROUP = 1 << 23  # the bit in which a group's id differs from its member's
 # Where a nexthop id holds the VXLAN port: in a high and a low part, on either side of the _GROUP bit.
 _PORT_HIGH_SHIFT, _PORT_LOW_BITS, _PORT_LOW_SHIFT = 24, 9, 14
@@ -40,21 +38,16 @@ def is_ours(number: int, vxlan_port: int) -> bool:
 
 def delete(numbers: Iterable[int], _: object = None) -> list[bytes]:
     """Pack delete requests. The kernel also deletes the FDB entries that use these nexthops."""
-    bodies = (_NHMSG.pack(0, 0, 0, 0, 0) + frames.attribute(NHA_ID, _U32.pack(number)) for number in numbers)
+    bodies = (NHMSG.pack(0, 0, 0, 0, 0) + frames.u32(NHA_ID, number) for number in numbers)
     return [frames.request(RTM_DELNEXTHOP, 0, body) for body in bodies]
 
 
 def read(link: netlink.Netlink, vxlan_port: int) -> set[int]:
     """Return the ids of this cluster's nexthops. Raises KernelError."""
-    try:
-        chunks = link.dump(frames.request(RTM_GETNEXTHOP, 0, _NHMSG.pack(0, 0, 0, 0, 0)))
-    except KernelError as error:
-        if error.errno in _UNSUPPORTED:  # before Linux 5.3
-            return set()
-        raise
+    chunks = netlink.dump_unless(link, frames.request(RTM_GETNEXTHOP, 0, bytes(NHMSG.size)), _UNSUPPORTED)
     ids = (
-        _U32.unpack(said[NHA_ID])[0]
-        for (_, _, protocol, _, _), said in frames.parse(chunks, RTM_NEWNEXTHOP, _NHMSG)
+        frames.number(said[NHA_ID])
+        for (_, _, protocol, _, _), said in frames.parse(chunks, RTM_NEWNEXTHOP, NHMSG)
         if protocol == ROUTE_PROTOCOL and NHA_FDB in said
     )
     return {number for number in ids if is_ours(number, vxlan_port)}

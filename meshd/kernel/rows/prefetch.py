@@ -11,6 +11,7 @@ from collections.abc import Iterator, Set
 from contextlib import closing
 
 from meshd.errors import KernelError
+from meshd.kernel import failures
 from meshd.kernel.netlink import mmsg, netlink
 from meshd.kernel.rows import bymac, rows
 
@@ -36,10 +37,8 @@ class Prefetch:
             for chunk in source:
                 self._read.put(chunk)
             end = None
-        except OSError as error:
-            end = KernelError(READING, errno=error.errno or 0, words=error.strerror or str(error))
-        except KernelError as error:
-            end = KernelError(READING, errno=error.errno, words=error.words)
+        except (OSError, KernelError) as error:
+            end = failures.about(READING, error)
         finally:
             self._read.put(end)
 

@@ -28,7 +28,6 @@ Replacing a bridge's FDB entry does not reset its flags, which has three consequ
 """
 
 import functools
-import socket
 import struct
 from collections.abc import Container, Iterable, Iterator, Mapping
 from typing import NamedTuple
@@ -38,15 +37,16 @@ from meshd.plan.objects import BROADCAST, FdbKey, FdbTarget, NeighKey
 
 RTM_NEWNEIGH, RTM_DELNEIGH, RTM_GETNEIGH = 28, 29, 30
 AF_BRIDGE = 7
-NUD_NOARP, NUD_PERMANENT = 0x40, 0x80
+NUD_STALE, NUD_NOARP, NUD_PERMANENT = 0x04, 0x40, 0x80
+NUD_ANSWERED = 0x02 | NUD_STALE | 0x08 | 0x10  # a neighbour that replied: REACHABLE, STALE, DELAY, PROBE
 NTF_SELF, NTF_MASTER, NTF_EXT_LEARNED = 0x02, 0x04, 0x10
 NDA_DST, NDA_LLADDR, NDA_VLAN, NDA_MASTER, NDA_NH_ID = 1, 2, 5, 9, 13
 
 _PUT = frames.REQUEST | frames.CREATE | frames.REPLACE
 _CREATE = frames.REQUEST | frames.CREATE | frames.EXCL
 _APPEND = frames.REQUEST | frames.CREATE | frames.APPEND
-_NDMSG = struct.Struct("=BxHiHBB")  # family, ifindex, state, flags, type
-_ROW = struct.Struct("=IHHIIBxxxiHBB")  # struct nlmsghdr, followed by the fields of _NDMSG
+NDMSG = struct.Struct("=BxxxiHBB")  # family, ifindex, state, flags, type
+_ROW = struct.Struct("=IHHIIBxxxiHBB")  # struct nlmsghdr, followed by the fields of NDMSG
 _ROW_BYTES = _ROW.size
 FLAGS_AT = _ROW_BYTES - 2
 ATTRIBUTE_BYTES = frames.ATTRIBUTE.size
@@ -144,8 +144,7 @@ def put_neigh(rows: Iterable[tuple[NeighKey, bytes]], index: Mapping[str, int]) 
         size = len(key.ip)
         head = made.get((key.dev, size))
         if head is None:
-            family = socket.AF_INET if size == 4 else socket.AF_INET6
-            length = _ROW_BYTES + 4 + size + 12
+            family, length = frames.family(key.ip), _ROW_BYTES + 4 + size + 12
             head = _head(RTM_NEWNEIGH, _PUT, length, family, index[key.dev], NUD_PERMANENT, NTF_EXT_LEARNED)
             head = made[key.dev, size] = head + (_DST4 if size == 4 else _DST6)
         messages.append(head + key.ip + _LLADDR + mac + _PAD2)
@@ -154,13 +153,13 @@ def put_neigh(rows: Iterable[tuple[NeighKey, bytes]], index: Mapping[str, int]) 
 
 def del_neigh(keys: Iterable[NeighKey], index: Mapping[str, int]) -> list[bytes]:
     """Pack delete requests."""
-    messages: list[bytes] = []
-    for key in keys:
-        size = len(key.ip)
-        family = socket.AF_INET if size == 4 else socket.AF_INET6
-        head = _head(RTM_DELNEIGH, frames.REQUEST, _ROW_BYTES + 4 + size, family, index[key.dev], 0, 0)
-        messages.append(head + (_DST4 if size == 4 else _DST6) + key.ip)
-    return messages
+    return [neigh_request(RTM_DELNEIGH, index[key.dev], key.ip) for key in keys]
+
+
+def neigh_request(kind: int, ifindex: int, ip: bytes, how: int = 0, ntf: int = 0) -> bytes:
+    """Pack a request about the neighbour ``ip`` of a device. ``how`` holds NLM_F_* flags, ``ntf`` NTF_*."""
+    head = _head(kind, frames.REQUEST | how, _ROW_BYTES + 4 + len(ip), frames.family(ip), ifindex, 0, ntf)
+    return head + (_DST4 if len(ip) == 4 else _DST6) + ip
 
 
 def dump_request(family: int, ifindex: int = 0) -> bytes:
@@ -168,7 +167,7 @@ def dump_request(family: int, ifindex: int = 0) -> bytes:
 
     ``ifindex`` restricts an FDB dump to one device.
     """
-    return frames.request(RTM_GETNEIGH, 0, _NDMSG.pack(family, 0, ifindex, 0, 0, 0))
+    return frames.request(RTM_GETNEIGH, 0, NDMSG.pack(family, ifindex, 0, 0, 0))
 
 
 class Row(NamedTuple):
@@ -179,13 +178,10 @@ class Row(NamedTuple):
     ifindex: int
     state: int
     flags: int
-    # The entry's MAC, or b"" if it has none.
-    mac: bytes
-    # A neighbour's IP address or an FDB entry's remote address; None if there is none.
-    dst: bytes | None
+    mac: bytes  # b"" if the entry has none
+    dst: bytes | None  # a neighbour's IP address or an FDB entry's remote address, if any
     nhid: int | None
-    # The ifindex of the bridge that holds the entry, or 0 if it is in the device's own table.
-    master: int
+    master: int  # the ifindex of the bridge that holds the entry, or 0 if it is in the device's own table
 
 
 def fdb_target(row: Row, kind: str) -> FdbTarget | None:
@@ -221,11 +217,8 @@ def parse(chunk: bytes, only: Container[int] | None = None) -> Iterator[Row]:
     FDB entries of a VLAN are skipped. A kernel built with CONFIG_BRIDGE_VLAN_FILTERING adds and deletes a
     copy of each bridge entry for the port's default VLAN, which a bridge without filtering never uses.
     """
-    unpack_row, unpack_attribute, unpack_u32 = (
-        _ROW.unpack_from,
-        frames.ATTRIBUTE.unpack_from,
-        _U32.unpack_from,
-    )
+    unpack_row, unpack_attribute = _ROW.unpack_from, frames.ATTRIBUTE.unpack_from
+    unpack_u32 = _U32.unpack_from
     offset, size = 0, len(chunk)
     while offset + _ROW_BYTES <= size:
         length, kind, _, _, _, family, ifindex, state, flags, _ = unpack_row(chunk, offset)

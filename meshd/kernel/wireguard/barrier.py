@@ -11,21 +11,19 @@ empty bridge loses its carrier, and ``ignore_routes_with_linkdown`` would then s
 
 Hosts with VRFs often move the rule for the local table behind other rules. A rule for the tunnel's prefix
 alone keeps the table early. The main table has the two routes that earlier versions maintain.
-
-Layouts: linux/rtnetlink.h, linux/fib_rules.h."""
+"""
 
 import errno
 import socket
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Sequence
 
 from meshd.config import ROUTE_PROTOCOL
 from meshd.errors import KernelError
+from meshd.kernel import failures
 from meshd.kernel.devices import linkdump, linkwrite
-from meshd.kernel.devices.links import name_taken
 from meshd.kernel.netlink import frames, netlink
-from meshd.kernel.rows import hostroutes
+from meshd.kernel.rows import hostroutes, rules
 from meshd.kernel.rows.hostroutes import RT_TABLE_MAIN, RTA_DST, RTA_OIF, RTA_TABLE, RTMSG, RTN_UNICAST
-from meshd.kernel.wireguard.requests import send
 from meshd.plan.objects import Route
 from meshd.plan.tunnel import (
     LOCAL_ROUTE,
@@ -39,22 +37,20 @@ from meshd.plan.tunnel import (
     Tunnel,
 )
 
-RTM_NEWRULE, RTM_DELRULE, RTM_GETRULE = 32, 33, 34
-FRA_DST, FRA_PRIORITY, FRA_PROTOCOL = 1, 6, 21
-FR_ACT_TO_TBL = 1
 RTA_SRC, RTA_IP_PROTO, RTA_DPORT = 2, 27, 29
 RTN_UNREACHABLE = 7
-RTPROT_KERNEL = 2
 
 FALLBACK_METRIC = 4_000_000_000  # any other route to the same prefix takes precedence
-# Our rule's priority: ahead of VPNs' rules, but not 0 or 1, because rules that are added later without a
-# priority get the numbers below it.
-RULE_PRIORITY = 53
 # The MTU of the sink, the veth pair that discards tunnel packets while WireGuard is down. With a smaller MTU,
 # VXLAN would make containers lower their path MTU.
 SINK_MTU = 65535
 
 _PUT = frames.CREATE | frames.REPLACE
+
+
+def send(link: netlink.Netlink, requests: Sequence[bytes], ignore: int = 0) -> None:
+    """Send requests for the tunnel, and raise KernelError for the first refusal with another errno."""
+    failures.check("its device or routes", link.transact(requests), {ignore})
 
 
 class Barrier:
@@ -90,8 +86,8 @@ class Barrier:
                 send(self._netlink, hostroutes.put([route], {want.name: device}))
         if RULE in parts:
             ours, priority = self._rules(want.prefix)
-            added = [_rule(RTM_NEWRULE, want.prefix, each) for each in {priority} - ours]
-            deleted = [_rule(RTM_DELRULE, want.prefix, each) for each in ours - {priority}]
+            added = [_rule(rules.RTM_NEWRULE, want.prefix, each) for each in {priority} - ours]
+            deleted = [_rule(rules.RTM_DELRULE, want.prefix, each) for each in ours - {priority}]
             send(self._netlink, [*added, *deleted])
         if SINK in parts:
             self._put_sink(want)
@@ -105,7 +101,11 @@ class Barrier:
             if error.errno == errno.EAFNOSUPPORT:  # booted with ipv6.disable=1: nothing was ever added
                 return
             raise
-        send(self._netlink, [_rule(RTM_DELRULE, prefix, each) for each in priorities], ignore=errno.ENOENT)
+        send(
+            self._netlink,
+            [_rule(rules.RTM_DELRULE, prefix, each) for each in priorities],
+            ignore=errno.ENOENT,
+        )
         send(self._netlink, [_fallback(hostroutes.RTM_DELROUTE, 0, prefix)], ignore=errno.ESRCH)
 
     def detour(self, want: Tunnel) -> str:
@@ -117,8 +117,8 @@ class Barrier:
         for answer in self._netlink.get([_lookup(want, peer.address) for peer in want.peers.values()]):
             if isinstance(answer, KernelError):
                 return f"a routing rule or route rejects the tunnel's packets ({answer.words})"
-            route = frames.attributes(answer, frames.HEADER_BYTES + RTMSG.size, len(answer))
-            index, table = (linkdump.number(route.get(field)) for field in (RTA_OIF, RTA_TABLE))
+            route = frames.attributes(answer, frames.HEADER_BYTES + RTMSG.size)
+            index, table = (frames.number(route.get(field)) for field in (RTA_OIF, RTA_TABLE))
             if index not in safe:
                 device = linkdump.get(self._netlink, "", index)
                 name = device.name if device is not None else f"interface {index}"
@@ -130,7 +130,7 @@ class Barrier:
         for name in (want.sink, want.sink_peer):
             self._delete_sink(name)
             if linkdump.get(self._netlink, name) is not None:
-                raise name_taken(name)
+                raise failures.name_taken(name)
         peer = linkdump.IFINFOMSG.pack(0, 0, 0, 0, 0) + linkwrite.named(want.sink_peer)
         requests = [linkwrite.new_device(want.sink, "veth", frames.attribute(linkwrite.VETH_INFO_PEER, peer))]
         settings = linkwrite.marked(want.device.alias) + linkwrite.sized(SINK_MTU) + linkwrite.NO_LINK_LOCAL
@@ -139,23 +139,23 @@ class Barrier:
         send(self._netlink, requests)  # all in one send, which the kernel completes even if we are killed
         index = self._netlink.index_of(want.sink)
         if index is None:
-            raise KernelError(f"device {want.sink}", errno=errno.ENODEV, words="does not exist")
+            raise failures.no_device(want.sink)
         send(self._netlink, [_fallback(hostroutes.RTM_NEWROUTE, _PUT, want.prefix, index)])
 
     def _delete_sink(self, name: str) -> None:
         seen = linkdump.get(self._netlink, name)
         if seen is not None and _is_sink(seen):
-            request = linkwrite.change(b"", seen.ifindex, kind=linkdump.RTM_DELLINK)
-            send(self._netlink, [request], ignore=errno.ENODEV)
+            send(self._netlink, [linkwrite.delete(index=seen.ifindex)], ignore=errno.ENODEV)
 
     def _routes(self, prefix: bytes) -> Iterator[tuple[int, int, int]]:
         """Yield table, type and ifindex (0 unless unicast) of our routes to the prefix."""
         for table in (RT_TABLE_MAIN, LOCAL_TABLE):
-            head = RTMSG.pack(socket.AF_INET6, 0, 0, 0, table, ROUTE_PROTOCOL, 0, 0, 0)
-            for fields, route in self._dump(hostroutes.RTM_GETROUTE, head, hostroutes.RTM_NEWROUTE):
+            head = hostroutes.header(socket.AF_INET6, table=table, protocol=ROUTE_PROTOCOL)
+            chunks = self._netlink.dump(frames.request(hostroutes.RTM_GETROUTE, 0, head))
+            for fields, route in frames.parse(chunks, hostroutes.RTM_NEWROUTE, RTMSG):
                 _, bits, _, _, in_table, protocol, _, kind, _ = fields
                 if (bits, protocol, route.get(RTA_DST)) == (PREFIX_BITS, ROUTE_PROTOCOL, prefix):
-                    yield in_table, kind, linkdump.number(route.get(RTA_OIF)) if kind == RTN_UNICAST else 0
+                    yield in_table, kind, frames.number(route.get(RTA_OIF)) if kind == RTN_UNICAST else 0
 
     def _rules(self, prefix: bytes) -> tuple[set[int], int]:
         """Return the priorities that our rule currently has, and the priority that it should have.
@@ -164,20 +164,13 @@ class Barrier:
         affect the priorities that the kernel gives to later rules.
         """
         ours, wanted = set[int](), 0
-        head = RTMSG.pack(socket.AF_INET6, 0, 0, 0, 0, 0, 0, 0, 0)
-        for (_, bits, _, _, table, *_), rule in self._dump(RTM_GETRULE, head, RTM_NEWRULE):
-            priority, destination = linkdump.number(rule.get(FRA_PRIORITY)), rule.get(FRA_DST, b"")
+        for (_, bits, _, _, table, *_), rule in rules.read(self._netlink, socket.AF_INET6):
+            priority, destination = frames.number(rule.get(rules.FRA_PRIORITY)), rule.get(rules.FRA_DST, b"")
             if (destination, bits, table) == (prefix, PREFIX_BITS, LOCAL_TABLE):
                 ours.add(priority)
             elif priority == 0 and not (destination.startswith(SITE) and table == LOCAL_TABLE):
-                wanted = RULE_PRIORITY
+                wanted = rules.PRIORITY
         return ours, wanted
-
-    def _dump(
-        self, request: int, head: bytes, answer: int
-    ) -> Iterator[tuple[tuple[int, ...], dict[int, bytes]]]:
-        """Dump header fields and attributes of each route or rule; both headers have the same layout."""
-        return frames.parse(self._netlink.dump(frames.request(request, 0, head)), answer, RTMSG)
 
 
 def _is_sink(seen: linkdump.LinkInfo) -> bool:
@@ -187,25 +180,22 @@ def _is_sink(seen: linkdump.LinkInfo) -> bool:
 def _fallback(kind: int, flags: int, prefix: bytes, sink: int = 0) -> bytes:
     """Pack a request for the sink's route in the local table or, without ``sink``, the unreachable one."""
     table, route_type = (LOCAL_TABLE, RTN_UNICAST) if sink else (RT_TABLE_MAIN, RTN_UNREACHABLE)
-    body = RTMSG.pack(socket.AF_INET6, PREFIX_BITS, 0, 0, table, ROUTE_PROTOCOL, 0, route_type, 0)
-    body += frames.attribute(RTA_DST, prefix)
-    body += frames.u32(hostroutes.RTA_PRIORITY, FALLBACK_METRIC)
+    body = hostroutes.header(
+        socket.AF_INET6, PREFIX_BITS, table=table, protocol=ROUTE_PROTOCOL, kind=route_type
+    )
+    body += frames.attribute(RTA_DST, prefix) + frames.u32(hostroutes.RTA_PRIORITY, FALLBACK_METRIC)
     return frames.request(kind, flags, body + (frames.u32(RTA_OIF, sink) if sink else b""))
 
 
 def _rule(kind: int, prefix: bytes, priority: int) -> bytes:
-    """Pack a request for ``to PREFIX lookup local``. systemd-networkd keeps rules of protocol ``kernel``."""
-    body = RTMSG.pack(socket.AF_INET6, PREFIX_BITS, 0, 0, LOCAL_TABLE, 0, 0, FR_ACT_TO_TBL, 0)
-    body += frames.attribute(FRA_DST, prefix) + frames.u32(FRA_PRIORITY, priority)
-    if kind == RTM_DELRULE:
-        return frames.request(kind, 0, body)
-    protocol = frames.attribute(FRA_PROTOCOL, bytes((RTPROT_KERNEL,)))
-    return frames.request(kind, frames.CREATE | frames.EXCL, body + protocol)
+    """Pack a request for the rule ``to PREFIX lookup local``."""
+    match = frames.attribute(rules.FRA_DST, prefix) + (rules.AS_KERNEL if kind == rules.RTM_NEWRULE else b"")
+    return rules.request(kind, socket.AF_INET6, priority, LOCAL_TABLE, match, bits=PREFIX_BITS)
 
 
 def _lookup(want: Tunnel, peer: bytes) -> bytes:
     """Pack the route lookup that a VXLAN device makes for a packet to a peer."""
-    body = RTMSG.pack(socket.AF_INET6, 128, 128, 0, 0, 0, 0, 0, 0)
+    body = hostroutes.header(socket.AF_INET6, 128, source_bits=128)
     body += frames.attribute(RTA_DST, peer) + frames.attribute(RTA_SRC, want.address)
     body += frames.attribute(RTA_IP_PROTO, bytes((socket.IPPROTO_UDP,)))
     body += frames.attribute(RTA_DPORT, want.vxlan_port.to_bytes(2, "big"))

@@ -7,9 +7,10 @@ import errno
 import socket
 import struct
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 
 from meshd.errors import KernelError
+from meshd.kernel import failures
 from meshd.kernel.netlink import frames, netlink
 from meshd.plan.tunnel import Peer, SeenPeer
 
@@ -29,7 +30,7 @@ PEERS_TOGETHER = 256
 NEVER = float("inf")
 
 _GENLMSGHDR = struct.Struct("=BBxx")  # command, version
-_U8, _U16, _U32 = struct.Struct("=B"), struct.Struct("=H"), struct.Struct("=I")
+_U16 = struct.Struct("=H")
 _TIME = struct.Struct("=qq")  # struct __kernel_timespec
 _BODY_AT = frames.HEADER_BYTES + _GENLMSGHDR.size
 
@@ -75,36 +76,30 @@ class InKernel:
 
     def _send(self, pack: Callable[[int], Sequence[bytes]]) -> None:
         link = self._socket()
-        for error in link.transact(pack(self._family)):
-            if error is not None:
-                raise KernelError("WireGuard", errno=error.errno, words=error.words)
+        failures.check("WireGuard", link.transact(pack(self._family)))
 
     def _socket(self) -> netlink.Netlink:
         """Return the socket. On first use, open it and look up the family id, which is the message type."""
         if self._netlink is None:
-            try:
+            with failures.converted("opening a netlink socket"):
                 self._netlink = netlink.Netlink(NETLINK_GENERIC)
-            except OSError as error:
-                words = error.strerror or str(error)
-                raise KernelError("opening a netlink socket", errno=error.errno or 0, words=words) from None
         if not self._family:
             (answer,) = self._netlink.get([family_request()])
             if isinstance(answer, KernelError):
-                raise KernelError("WireGuard", errno=answer.errno, words=answer.words)
+                raise failures.about("WireGuard", answer)
             self._family = parse_family(answer)
         return self._netlink
 
 
 def family_request() -> bytes:
     """Pack the lookup of WireGuard's generic netlink family id."""
-    name = frames.attribute(CTRL_ATTR_FAMILY_NAME, FAMILY.encode() + b"\0")
+    name = frames.string(CTRL_ATTR_FAMILY_NAME, FAMILY)
     return frames.request(GENL_ID_CTRL, 0, _GENLMSGHDR.pack(CTRL_CMD_GETFAMILY, 1) + name)
 
 
 def parse_family(answer: bytes) -> int:
     """Parse the family id from the answer to ``family_request``."""
-    (number,) = _U16.unpack(frames.attributes(answer, _BODY_AT, len(answer))[CTRL_ATTR_FAMILY_ID])
-    return int(number)
+    return frames.number(frames.attributes(answer, _BODY_AT)[CTRL_ATTR_FAMILY_ID])
 
 
 def set_device(family: int, name: str, secret: bytes, port: int) -> bytes:
@@ -120,14 +115,13 @@ def put_peers(family: int, name: str, peers: Mapping[bytes, Peer]) -> list[bytes
 
 def remove_peers(family: int, name: str, keys: Iterable[bytes]) -> list[bytes]:
     """Pack requests that remove peers. The kernel ignores peers that do not exist."""
-    flag = frames.attribute(WGPEER_A_FLAGS, _U32.pack(WGPEER_F_REMOVE_ME))
+    flag = frames.u32(WGPEER_A_FLAGS, WGPEER_F_REMOVE_ME)
     return _in_messages(family, name, (frames.attribute(WGPEER_A_PUBLIC_KEY, key) + flag for key in keys))
 
 
 def dump_request(family: int, name: str) -> bytes:
     """Pack the dump request for one device and its peers."""
-    named = frames.attribute(WGDEVICE_A_IFNAME, name.encode() + b"\0")
-    return frames.request(family, 0, _GENLMSGHDR.pack(WG_CMD_GET_DEVICE, 1) + named)
+    return _request(family, name, b"", WG_CMD_GET_DEVICE)
 
 
 def parse(
@@ -139,76 +133,56 @@ def parse(
         for _, _, start, end in frames.split(chunk):
             said = frames.attributes(chunk, start + _BODY_AT, end)
             key = said.get(WGDEVICE_A_PUBLIC_KEY, key)
-            port = _number(said.get(WGDEVICE_A_LISTEN_PORT), port)
-            for peer in _elements(said.get(WGDEVICE_A_PEERS, b"")):
-                # If a peer's allowed IPs do not fit, the next message repeats its key with the remaining
-                # ones.
+            port = frames.number(said.get(WGDEVICE_A_LISTEN_PORT)) or port
+            for peer in map(frames.attributes, frames.array(said.get(WGDEVICE_A_PEERS, b""))):
+                # If a peer's allowed IPs do not fit, the next message repeats its key with the rest.
                 begun = peers.get(peer[WGPEER_A_PUBLIC_KEY], {})
                 allowed = begun.get(WGPEER_A_ALLOWEDIPS, b"") + peer.get(WGPEER_A_ALLOWEDIPS, b"")
                 peers[peer[WGPEER_A_PUBLIC_KEY]] = begun | peer | {WGPEER_A_ALLOWEDIPS: allowed}
     return key, port, {its_key: _seen(peer, now()) for its_key, peer in peers.items()}
 
 
-def _request(family: int, name: str, more: bytes) -> bytes:
-    named = frames.attribute(WGDEVICE_A_IFNAME, name.encode() + b"\0")
-    return frames.request(family, 0, _GENLMSGHDR.pack(WG_CMD_SET_DEVICE, 1) + named + more)
+def _request(family: int, name: str, more: bytes, command: int = WG_CMD_SET_DEVICE) -> bytes:
+    body = _GENLMSGHDR.pack(command, 1) + frames.string(WGDEVICE_A_IFNAME, name) + more
+    return frames.request(family, 0, body)
 
 
 def _in_messages(family: int, name: str, peers: Iterable[bytes]) -> list[bytes]:
     packed = [frames.nested(1, peer) for peer in peers]
-    return [
-        _request(
-            family, name, frames.nested(WGDEVICE_A_PEERS, b"".join(packed[start : start + PEERS_TOGETHER]))
-        )
-        for start in range(0, len(packed), PEERS_TOGETHER)
-    ]
+    groups = (packed[start : start + PEERS_TOGETHER] for start in range(0, len(packed), PEERS_TOGETHER))
+    return [_request(family, name, frames.nested(WGDEVICE_A_PEERS, b"".join(group))) for group in groups]
 
 
 def _peer(key: bytes, peer: Peer) -> bytes:
     allowed = (
         frames.attribute(WGALLOWEDIP_A_FAMILY, _U16.pack(socket.AF_INET6))
         + frames.attribute(WGALLOWEDIP_A_IPADDR, peer.address)
-        + frames.attribute(WGALLOWEDIP_A_CIDR_MASK, _U8.pack(8 * len(peer.address)))
+        + frames.attribute(WGALLOWEDIP_A_CIDR_MASK, bytes([8 * len(peer.address)]))
     )
     return (
         frames.attribute(WGPEER_A_PUBLIC_KEY, key)
         + frames.attribute(WGPEER_A_ENDPOINT, _sockaddr(peer.endpoint, peer.port))
         + frames.attribute(WGPEER_A_KEEPALIVE, _U16.pack(peer.keepalive))
-        + frames.attribute(WGPEER_A_FLAGS, _U32.pack(WGPEER_F_REPLACE_ALLOWEDIPS))
+        + frames.u32(WGPEER_A_FLAGS, WGPEER_F_REPLACE_ALLOWEDIPS)
         + frames.nested(WGPEER_A_ALLOWEDIPS, frames.nested(1, allowed))
     )
 
 
 def _sockaddr(ip: bytes, port: int) -> bytes:
     """Pack struct sockaddr_in or sockaddr_in6."""
-    family = _U16.pack(socket.AF_INET if len(ip) == 4 else socket.AF_INET6) + port.to_bytes(2, "big")
+    family = _U16.pack(frames.family(ip)) + port.to_bytes(2, "big")
     return family + (ip + bytes(8) if len(ip) == 4 else bytes(4) + ip + bytes(4))
 
 
 def _seen(peer: Mapping[int, bytes], now: float) -> SeenPeer:
     where = peer.get(WGPEER_A_ENDPOINT, b"")
-    ip = where[4:8] if len(where) == 16 else where[8:24]
-    allowed = [one.get(WGALLOWEDIP_A_IPADDR, b"") for one in _elements(peer.get(WGPEER_A_ALLOWEDIPS, b""))]
+    entries = map(frames.attributes, frames.array(peer.get(WGPEER_A_ALLOWEDIPS, b"")))
+    allowed = [one.get(WGALLOWEDIP_A_IPADDR, b"") for one in entries]
     at, _ = _TIME.unpack(peer.get(WGPEER_A_LAST_HANDSHAKE_TIME, bytes(_TIME.size)))
     return SeenPeer(
         address=allowed[0] if len(allowed) == 1 else b"",
-        endpoint=ip,
+        endpoint=where[4:8] if len(where) == 16 else where[8:24],
         port=int.from_bytes(where[2:4], "big"),
-        keepalive=_number(peer.get(WGPEER_A_KEEPALIVE), 0),
+        keepalive=frames.number(peer.get(WGPEER_A_KEEPALIVE)),
         silent_s=now - at if at else NEVER,
     )
-
-
-def _elements(packed: bytes) -> Iterator[dict[int, bytes]]:
-    """Yield the attributes of each element of a netlink array, whose elements all have the same type."""
-    at = 0
-    while at + 4 <= len(packed):
-        size, _ = frames.ATTRIBUTE.unpack_from(packed, at)
-        if size < 4:
-            return
-        yield frames.attributes(packed, at + 4, at + size)
-        at += (size + 3) & ~3
-
-
-def _number(value: bytes | None, otherwise: int) -> int:
-    return otherwise if value is None else int(_U16.unpack(value)[0])

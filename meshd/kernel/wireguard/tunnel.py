@@ -8,13 +8,12 @@ import socket
 from typing import Literal
 
 from meshd.errors import KernelError
+from meshd.kernel import failures
 from meshd.kernel.devices import linkdump, linkwrite
-from meshd.kernel.devices.links import name_taken
 from meshd.kernel.netlink import frames, netlink
 from meshd.kernel.rows import addresses
-from meshd.kernel.wireguard.barrier import Barrier
+from meshd.kernel.wireguard.barrier import Barrier, send
 from meshd.kernel.wireguard.messages import InKernel
-from meshd.kernel.wireguard.requests import send
 from meshd.kernel.wireguard.userspace import InUserspace
 from meshd.plan.objects import Addr
 from meshd.plan.tunnel import ADDRESS, ENABLE_IPV6, WITHOUT_DEVICE, Device, Steps, Tunnel, TunnelState
@@ -86,10 +85,9 @@ class Wireguard:
             self._settle(want)
         index = self._netlink.index_of(want.name)
         if index is None:
-            raise KernelError(f"device {want.name}", errno=errno.ENODEV, words="does not exist")
-        at = {want.name: index}
+            raise failures.no_device(want.name)
         if ADDRESS in steps.routes:
-            send(self._netlink, addresses.put([Addr(want.name, want.address, 8 * len(want.address))], at))
+            send(self._netlink, addresses.put([Addr(want.name, want.address, 128)], {want.name: index}))
         self._barrier.put(want, steps.routes, index)
         if steps.removed or steps.peers:
             wireguard = self._wireguard(linkdump.get(self._netlink, want.name))
@@ -110,21 +108,14 @@ class Wireguard:
         self._barrier.remove(sink, prefix)
 
     def _delete(self, seen: linkdump.LinkInfo | None) -> None:
-        """Delete the device if it is a kernel WireGuard device with our mark."""
-        if seen is not None and seen.kind == "wireguard" and linkdump.marked(seen):
-            send(
-                self._netlink, [linkwrite.change(b"", seen.ifindex, kind=linkdump.RTM_DELLINK)], errno.ENODEV
-            )
+        if seen is not None and _is_ours(seen):
+            send(self._netlink, [linkwrite.delete(index=seen.ifindex)], errno.ENODEV)
 
     def _settle(self, want: Tunnel) -> None:
         """Create the device, or adjust the existing one."""
         seen, device = linkdump.get(self._netlink, want.name), want.device
-        if (
-            seen is not None
-            and seen.kind != "tun"
-            and not (seen.kind == "wireguard" and linkdump.marked(seen))
-        ):
-            raise name_taken(want.name)
+        if seen is not None and seen.kind != "tun" and not _is_ours(seen):
+            raise failures.name_taken(want.name)
         named = linkwrite.named(want.name)
         settings = linkwrite.marked(device.alias) + linkwrite.sized(device.mtu) + _NO_MASTER
         # The kernel completes one send even if we are killed, so no device is left without its mark.
@@ -136,6 +127,10 @@ class Wireguard:
     def _wireguard(self, seen: linkdump.LinkInfo | None) -> InKernel | InUserspace:
         """Return the implementation behind a device. For a missing device, return the kernel's."""
         return self._in_userspace if seen is not None and seen.kind == "tun" else self._in_kernel
+
+
+def _is_ours(seen: linkdump.LinkInfo) -> bool:
+    return seen.kind == "wireguard" and linkdump.marked(seen)
 
 
 HINTS = {

@@ -87,13 +87,8 @@ def parse(
     lines: Iterable[tuple[str, str]], now: Callable[[], float] = time.time
 ) -> tuple[bytes, int, dict[bytes, SeenPeer]]:
     """Parse the answer to "get=1" into the device's public key, port and peers. ``now`` returns Unix time."""
-    device: dict[str, str] = {}
-    peers: dict[bytes, SeenPeer] = {}
-    for said in _by_peer(lines):
-        if "public_key" in said:
-            peers[bytes.fromhex(said["public_key"])] = _seen(said, now())
-        else:
-            device = said
+    device, *others = _by_peer(lines)
+    peers = {bytes.fromhex(said["public_key"]): _seen(said, now()) for said in others}
     secret = bytes.fromhex(device.get("private_key", ""))
     return public_key(secret) if secret else b"", int(device.get("listen_port", 0)), peers
 

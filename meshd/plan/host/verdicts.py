@@ -31,10 +31,10 @@ def judge(rules_of: Callable[[str], Sequence[Rule]], chain: Mapping[str, Any], p
     return _walk(rules_of, chain["name"], packet, MAX_JUMPS) or Verdict(chain.get("policy") != "drop")
 
 
-def ends_all(rule: Rule) -> bool:
-    """Return whether a rule drops or rejects every packet that reaches it."""
-    parts = _significant(rule)
-    return len(parts) == 1 and bool({"drop", "reject"} & parts[0].keys())
+def denies_by_default(chain: Mapping[str, Any], rules: Sequence[Rule]) -> bool:
+    """Return whether a base chain has the policy drop, or a last rule that drops or rejects every packet."""
+    last = _significant(rules[-1]) if rules else []
+    return chain.get("policy") == "drop" or (len(last) == 1 and bool({"drop", "reject"} & last[0].keys()))
 
 
 def tests_source(rule: Rule) -> bool:

@@ -9,7 +9,17 @@ import pytest
 from meshd.kernel.devices import configuration
 from meshd.kernel.devices.configuration import ConfigItem, Device
 from meshd.kernel.netlink import frames
-from tests.kernel.inplace import GETADDR, GETNEIGH, GETROUTE, NEWADDR, NEWNEIGH, NEWROUTE, card, refusal
+from tests.kernel.inplace import (
+    GETADDR,
+    GETNEIGH,
+    GETROUTE,
+    NEWADDR,
+    NEWNEIGH,
+    NEWROUTE,
+    card,
+    kind_of,
+    refusal,
+)
 from tests.kernel.layout import ip
 
 ETH0, ETH1 = Device(5, "eth0"), Device(6, "eth1")
@@ -106,13 +116,13 @@ def test_what_is_the_kernels_or_on_another_device_is_left_out(here, filtered):
 
 
 class Saying:
-    """A kernel whose first dump is one thing, whatever was asked."""
+    """A socket whose first dump of an item's kind has that item, whatever filter the request has."""
 
     def __init__(self, thing):
-        self._chunks = iter([[frames.request(1, 0, b"") + configuration.pack([thing])]])
+        self._dumps = {thing.kind + 2: [frames.request(1, 0, b"") + configuration.pack([thing])]}
 
-    def dump(self, _request):
-        return next(self._chunks, [])
+    def dump(self, request):
+        return self._dumps.pop(kind_of(request), [])
 
 
 def route(*attrs, family=2, table=254, protocol=3, flags=0):

@@ -9,13 +9,14 @@ import pytest
 
 from meshd.errors import KernelError, Unavailable
 from meshd.kernel.devices.lan import ContainerDevice
-from meshd.kernel.host import conflict
 from meshd.kernel.namespace import Namespace
+from meshd.kernel.rows import rows
 from meshd.plan import names
 from meshd.plan.changes.diff import diff
 from meshd.plan.changes.findings import findings
 from meshd.plan.changes.ops import DelLink, DelRoute, PutAddr, PutLink, PutRoute, RemakeLink, RenameLink
 from meshd.plan.objects import Addr, Dump, Kernel, Link, Route, container_device
+from tests.kernel.iproute2 import ip_batch
 
 MARK, NETWORK = "0badcafe", bytes(range(16))
 ENDPOINTS = [bytes([0xE0 + n]) * 16 for n in range(3)]
@@ -43,9 +44,12 @@ class LanHost:
             "ip", "link", "add", "eth0", "type", "veth", "peer", "name", "eth0", "netns", self.stranger.name
         )
         for ns, number in ((self.ns, 1), (self.stranger, 9)):
-            ns.run("ip", "link", "set", "eth0", "up")
-            ns.run("ip", "addr", "add", f"192.0.2.{number}/24", "dev", "eth0")
-            ns.run("ip", "addr", "add", f"2001:db8::{number}/64", "dev", "eth0", "nodad")
+            ip_batch(
+                ns,
+                "link set eth0 up",
+                f"addr add 192.0.2.{number}/24 dev eth0",
+                f"addr add 2001:db8::{number}/64 dev eth0 nodad",
+            )
         self.kernel = self.ns.call(Namespace)
         self.lan = self.kernel.lan
 
@@ -63,8 +67,7 @@ class LanHost:
         self.ns.run(
             "ip", "link", "set", names.container_device(ENDPOINTS[n]), "netns", container.name, "name", "eth5"
         )
-        container.run("ip", "addr", "add", ip, "dev", "eth5")
-        container.run("ip", "link", "set", "eth5", "up")
+        ip_batch(container, f"addr add {ip} dev eth5", "link set eth5 up")
         return container
 
     def found(self):
@@ -214,10 +217,13 @@ def test_a_device_renamed_before_it_was_moved_gets_its_name_back_or_goes(host, d
 
 
 def test_a_parent_is_told_as_it_is(host):
-    host.ns.run("ip", "link", "add", "br0", "type", "bridge")
-    host.ns.run("ip", "link", "add", "p0", "type", "veth", "peer", "name", "p1")
-    host.ns.run("ip", "link", "set", "p0", "master", "br0")
-    host.ns.run("ip", "link", "set", "p1", "mtu", "1400", "promisc", "on")
+    ip_batch(
+        host.ns,
+        "link add br0 type bridge",
+        "link add p0 type veth peer name p1",
+        "link set p0 master br0",
+        "link set p1 mtu 1400 promisc on",
+    )
     eth0, lo, port, other = (host.lan.parent(name) for name in ("eth0", "lo", "p0", "p1"))
     assert (eth0.missing, eth0.up, eth0.loopback, eth0.master, eth0.mtu) == (False, True, False, "", 1500)
     assert {"192.0.2.1/24", "2001:db8::1/64"} <= set(eth0.addresses)
@@ -233,10 +239,13 @@ def test_a_parent_that_nobody_names_is_the_default_routes_device(host):
         host.lan.parent(None)
     host.ns.run("ip", "-6", "route", "add", "default", "via", "2001:db8::9")
     assert host.lan.parent(None).name == "eth0"
-    host.ns.run("ip", "link", "add", "p0", "type", "veth", "peer", "name", "p1")
-    host.ns.run("ip", "link", "set", "p0", "up")
-    host.ns.run("ip", "addr", "add", "198.51.100.1/24", "dev", "p0")
-    host.ns.run("ip", "route", "add", "default", "via", "198.51.100.2", "metric", "50")
+    ip_batch(
+        host.ns,
+        "link add p0 type veth peer name p1",
+        "link set p0 up",
+        "addr add 198.51.100.1/24 dev p0",
+        "route add default via 198.51.100.2 metric 50",
+    )
     assert host.lan.parent(None).name == "p0", "v4 before v6"
     host.ns.run("ip", "route", "add", "default", "via", "192.0.2.9", "metric", "20")
     assert host.lan.parent(None).name == "eth0", "the least metric"
@@ -266,8 +275,7 @@ def test_whether_the_kernel_can_solicit_follows_the_parents_link_local_address(h
     host.ns.run("ip", "link", "add", "p0", "type", "veth", "peer", "name", "p1")
     host.ns.run("sysctl", "-w", sysctl + "dad_transmits=100")
     told = [host.lan.parent("p0").solicits]
-    host.ns.run("ip", "link", "set", "p1", "up")
-    host.ns.run("ip", "link", "set", "p0", "up")
+    ip_batch(host.ns, "link set p1 up", "link set p0 up")
     told.append(host.lan.parent("p0").solicits)
     host.ns.run("ip", "addr", "add", "fe80::5/64", "dev", "p0", "nodad")
     until = time.monotonic() + GIVE_UP_S  # the kernel settles also such an address in the background
@@ -334,7 +342,7 @@ def test_a_refused_device_leaves_nothing(host):
 
 def test_states_that_count_as_answered_are_those_that_follow_an_answer():
     incomplete, failed = 0x01, 0x20
-    assert not conflict.NUD_ANSWERED & (incomplete | failed)
+    assert not rows.NUD_ANSWERED & (incomplete | failed)
 
 
 # --- the host's own device ---------------------------------------------------------------------------------------
@@ -407,8 +415,11 @@ def test_routes_to_other_hosts_endpoints_are_kept_apart_from_everybody_elses(hos
     for hops in (["192.0.2.9", "2001:db8::9"], ["192.0.2.8", "2001:db8::8"]):
         assert brought_to(host, routed(*hops))[1] == []
         assert gateways() == hops
-    host.ns.run("ip", "route", "add", "10.41.0.3", "via", "192.0.2.9", "metric", "4789")
-    host.ns.run("ip", "route", "add", "10.41.0.4", "via", "192.0.2.9", "proto", "109", "metric", "8472")
+    ip_batch(
+        host.ns,
+        "route add 10.41.0.3 via 192.0.2.9 metric 4789",
+        "route add 10.41.0.4 via 192.0.2.9 proto 109 metric 8472",
+    )
     assert [type(op) for op in brought_to(host, Kernel())[0]] == [DelRoute, DelRoute]
     assert [each["dst"] for each in host.ns.json("ip", "-j", "route", "show", "root", "10.0.0.0/8")] == [
         "10.41.0.3",
@@ -440,15 +451,13 @@ def test_a_shim_goes_with_its_parent_and_is_made_again_when_that_is_back(host):
         told.what
         == "its parent eth0 is not on this host; the device will be recreated when the parent returns"
     )
-    host.ns.run("ip", "link", "add", "eth0", "type", "veth", "peer", "name", "eth9")
-    host.ns.run("ip", "link", "set", "eth0", "up")
+    ip_batch(host.ns, "link add eth0 type veth peer name eth9", "link set eth0 up")
     assert brought_to(host, want)[1] == []
 
 
 def test_a_shim_on_another_parent_or_in_another_mode_is_made_anew(host):
     brought_to(host, with_shim())
-    host.ns.run("ip", "link", "add", "eth1", "type", "veth", "peer", "name", "eth9")
-    host.ns.run("ip", "link", "set", "eth1", "up")
+    ip_batch(host.ns, "link add eth1 type veth peer name eth9", "link set eth1 up")
     for want in (with_shim(parent="eth1"), with_shim(parent="eth1", mode="vepa")):
         todo, left = brought_to(host, want)
         assert [type(op) for op in todo] == [RemakeLink, PutAddr, PutAddr]

@@ -19,6 +19,7 @@ from meshd.plan.changes.devices import why_remake
 from meshd.plan.changes.diff import diff
 from meshd.plan.changes.ops import DelFdb, DelLink, PutFdb, PutLink, RemakeLink, RenameLink
 from meshd.plan.objects import BROADCAST, Addr, FdbKey, FdbTarget, Kernel, Link, Port, Vxlan
+from tests.kernel.iproute2 import ip_batch
 from tests.kernel.layout import (
     ALIAS,
     BRIDGE,
@@ -94,16 +95,14 @@ def test_bridge_and_vxlan_come_up_as_designed_in_one_call(host, family):
 
 def test_a_bridge_keeps_its_mac_and_mtu_whatever_joins_it(host):
     desired = bring_up(host)
-    host.run("ip", "link", "add", "x0", "address", "00:00:00:00:00:01", "mtu", "1280", "type", "veth")
-    host.run("ip", "link", "set", "x0", "master", BRIDGE)
+    ip_batch(host, "link add x0 address 00:00:00:00:00:01 mtu 1280 type veth", f"link set x0 master {BRIDGE}")
     bridge = devices(host)[BRIDGE]
     assert (bridge["address"], bridge["mtu"]) == (desired.links[BRIDGE].mac.hex(":"), MTU)
 
 
 def test_a_bridge_with_the_default_mtu_keeps_it_too(host):
     assert put(host, Link(BRIDGE, "bridge", ALIAS, 1500)) == []
-    host.run("ip", "link", "add", "x0", "mtu", "1280", "type", "veth")
-    host.run("ip", "link", "set", "x0", "master", BRIDGE)
+    ip_batch(host, "link add x0 mtu 1280 type veth", f"link set x0 master {BRIDGE}")
     assert devices(host)[BRIDGE]["mtu"] == 1500
 
 
@@ -474,8 +473,11 @@ def test_strangers_vxlan_devices_are_told_with_what_they_occupy_and_ours_are_not
     ):
         host.run("ip", "link", "add", name, "type", "vxlan", *more)
     other = "vx-another"
-    host.run("ip", "link", "add", other, "type", "vxlan", "id", "8", "dstport", "4790")
-    host.run("ip", "link", "set", other, "alias", names.alias("feedbeef", NETWORK))
+    ip_batch(
+        host,
+        f"link add {other} type vxlan id 8 dstport 4790",
+        f"link set {other} alias {names.alias('feedbeef', NETWORK)}",
+    )
     assert host.kernel.foreign_vxlans(MARK) == [
         (other, 8, 4790, 4, False),
         ("vx4", 7, 4789, 4, False),

@@ -135,7 +135,7 @@ def test_ipv6_is_spoken_of_only_where_the_device_will_have_it(has, mtu, kernel, 
 )
 def test_a_bridge_is_made_a_byte_off_without_crossing_the_least_mtu_of_ipv6(link, mtu, first):
     new, *_ = linkwrite.create(replace(link, mtu=mtu), 0, inet6=True)
-    assert linkdump.parse(new, 0, len(new)).mtu == first
+    assert linkdump.parse(new).mtu == first
 
 
 def test_where_lo_has_no_ipv6_no_device_is_told_of_it(here, monkeypatch):
@@ -274,7 +274,7 @@ def test_a_port_of_a_bond_has_no_flags_of_a_bridges():
         18, frames.attribute(4, b"bond\0") + frames.attribute(5, frames.attribute(1, b"\3"))
     )
     message = linkwrite.change(info + frames.attribute(20, b"meshd2:\xff\0"), 5)
-    found = linkdump.parse(message, 0, len(message))
+    found = linkdump.parse(message)
     assert (found.port, found.alias, linkdump.marked(found)) == (None, "meshd2:\ufffd", False)
 
 

@@ -39,5 +39,5 @@ def test_each_kind_that_a_network_may_need_is_asked_for(here):
     here.link.refuse(NEWLINK, errno.EOPNOTSUPP, b"ipvlan")
     here.link.refuse(NEWLINK, errno.EINVAL)
     assert supported.lacking(here.link) == {"ipvlan": "ipvlan networks"}
-    asked = {linkdump.parse(each, 0, len(each)).mtu for each in here.link.sent[0]}
+    asked = {linkdump.parse(each).mtu for each in here.link.sent[0]}
     assert asked == {2**32 - 1}, "or a kernel with WireGuard would make the device"

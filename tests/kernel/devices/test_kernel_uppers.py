@@ -11,6 +11,7 @@ from meshd.kernel.devices import nsids
 from meshd.kernel.devices.lan import ContainerDevice
 from meshd.kernel.namespace import Namespace
 from meshd.plan.host.parents import Upper
+from tests.kernel.iproute2 import ip_batch
 
 pytestmark = pytest.mark.guest
 ipvlan, vlan = pytest.mark.guest("ipvlan"), pytest.mark.guest("vlan")
@@ -54,8 +55,11 @@ def host(make_netns, monkeypatch, tmp_path):
 
 
 def test_an_unused_interface_has_no_upper_device(host):
-    host.other.run("ip", "link", "add", "eth0", "index", str(host.index), "type", "bridge")
-    host.other.run("ip", "link", "add", "link", "eth0", "name", "unrelated", "type", "macvlan")
+    ip_batch(
+        host.other,
+        f"link add eth0 index {host.index} type bridge",
+        "link add link eth0 name unrelated type macvlan",
+    )
     (host.named / "other").symlink_to(f"/run/netns/{host.other.name}")
     before = host.devices()
     assert (host.lan.dependent(host.index), host.lan.ipvlan_on(host.index)) == (None, None)

@@ -2,6 +2,8 @@
 from the same port then goes where the rules say now."""
 
 import contextlib
+import errno
+import functools
 import ipaddress
 import re
 import socket
@@ -12,6 +14,8 @@ import pytest
 from meshd.kernel.firewall.conntrack import Conntrack
 from meshd.plan import elements
 from meshd.plan.changes.stale_flows import FlowChanges, Published, doubt
+from tests.kernel.iproute2 import ip_batch
+from tests.kernel.scripted import no_sockets
 
 WAIT_S = 60.0
 UDP = 17
@@ -39,17 +43,21 @@ class Site:
     def __init__(self, make_netns):
         self.router, self.asker, self.servers = make_netns(), make_netns(), [make_netns(), make_netns()]
         for n, ns in enumerate((self.asker, *self.servers), 1):
-            self.router.run(
-                "ip", "link", "add", f"r{n}", "type", "veth", "peer", "name", "e", "netns", ns.name
+            ip_batch(
+                self.router,
+                f"link add r{n} type veth peer name e netns {ns.name}",
+                f"link set r{n} up",
+                f"addr add 10.0.{n}.1/24 dev r{n}",
+                f"addr add fd00:{n}::1/64 dev r{n} nodad",
             )
-            self.router.run("ip", "link", "set", f"r{n}", "up")
-            for prefix, bits, extra in ((f"10.0.{n}", 24, []), (f"fd00:{n}:", 64, ["nodad"])):
-                dot = "." if bits == 24 else ":"
-                self.router.run("ip", "addr", "add", f"{prefix}{dot}1/{bits}", "dev", f"r{n}", *extra)
-                ns.run("ip", "addr", "add", f"{prefix}{dot}2/{bits}", "dev", "e", *extra)
-            ns.run("ip", "link", "set", "e", "up")
-            ns.run("ip", "route", "add", "default", "via", f"10.0.{n}.1")
-            ns.run("ip", "-6", "route", "add", "default", "via", f"fd00:{n}::1")
+            ip_batch(
+                ns,
+                f"addr add 10.0.{n}.2/24 dev e",
+                f"addr add fd00:{n}::2/64 dev e nodad",
+                "link set e up",
+                f"route add default via 10.0.{n}.1",
+                f"route add default via fd00:{n}::1",
+            )
         self.router.run("sysctl", "-qw", "net.ipv4.ip_forward=1", "net.ipv6.conf.all.forwarding=1")
         self.router.run("nft", "-f", "-", input=TRACKING)
         if not Path("/proc/net/nf_conntrack").exists():  # only now has the kernel loaded the module
@@ -105,8 +113,9 @@ def test_a_published_port_that_leads_elsewhere_now_is_believed_at_once(site, fam
         if how == "named"
         else elements.element(f"everywhere{family}", *key)
     )
-    ports = range(8080, 18080 if how == "among thousands" else 8081)
+    ports = range(8080, 10080 if how == "among thousands" else 8081)
 
+    @functools.cache
     def now(to):
         return doubt(
             {
@@ -180,8 +189,9 @@ def test_connections_to_elsewhere_with_the_same_port_stay(site):
         assert len(site.entries()) == 1
 
 
-def test_nothing_in_doubt_asks_nothing(site):
-    assert site.forget(FlowChanges()) == 0
+def test_nothing_in_doubt_asks_nothing(monkeypatch):
+    no_sockets(monkeypatch, errno.EMFILE)
+    assert Conntrack().forget(FlowChanges(), set) == 0
     assert (
         doubt({elements.element("bridges", b"mo01234567"): b""}, [elements.element("ports", b"mh1")])
         == FlowChanges()

@@ -13,6 +13,7 @@ from meshd.plan.changes.ops import DelFdb
 from meshd.plan.desired import desired
 from meshd.plan.firewall import link_local
 from meshd.plan.objects import FdbKey
+from tests.kernel.iproute2 import ip_batch
 from tests.kernel.onehost import MARK, NETWORK, UNDERLAY, VNI, WAIT_S, arrives, ip, packet_socket
 
 # --- what comes back by the port that it came from -----------------------------------------------------------------
@@ -263,8 +264,7 @@ def test_frames_of_an_encrypted_network_come_by_the_tunnel_alone(site, family):
     s = site(family, encrypted=True)
     s.host.run("ip", "link", "add", "mw01234567", "type", "veth", "peer", "name", "w1", "netns", s.lan.name)
     for where, device, address in ((s.host, "mw01234567", "fd99::1"), (s.lan, "w1", "fd99::2")):
-        where.run("ip", "addr", "add", f"{address}/64", "dev", device, "nodad")
-        where.run("ip", "link", "set", device, "up")
+        ip_batch(where, f"addr add {address}/64 dev {device} nodad", f"link set {device} up")
 
     def by_the_tunnel():
         sock = socket.socket(socket.AF_INET6, socket.SOCK_DGRAM)
@@ -312,21 +312,11 @@ def test_a_container_is_no_member_even_with_a_member_s_address(site):
 def test_other_vxlan_traffic_is_left_alone_and_our_own_machine_cannot_inject(site):
     s = site()
     for name, vni, port in (("other0", VNI + 7, 4789), ("other1", VNI, 8472)):
-        s.host.run(
-            "ip",
-            "link",
-            "add",
-            name,
-            "type",
-            "vxlan",
-            "id",
-            str(vni),
-            "dstport",
-            str(port),
-            "local",
-            "192.0.2.1",
+        ip_batch(
+            s.host,
+            f"link add {name} type vxlan id {vni} dstport {port} local 192.0.2.1",
+            f"link set {name} up",
         )
-        s.host.run("ip", "link", "set", name, "up")
     with udp_from(s, "stranger") as stranger, udp_from(s, "friend") as friend:
         for name, vni, port in (("other0", VNI + 7, 4789), ("other1", VNI, 8472)):
             with packet_socket(s.host, name) as into:

@@ -15,7 +15,7 @@ from meshd.kernel.namespace import Namespace
 from meshd.kernel.netlink.own_events import OwnEvents
 from meshd.plan.changes.findings import findings
 from meshd.plan.changes.ops import DelForwardAccepts, PutForwardAccepts
-from meshd.plan.host.verdicts import ends_all
+from meshd.plan.host.verdicts import denies_by_default
 from meshd.plan.objects import FORWARD_ACCEPTS, Dump, ForwardChain, ForwardState, Kernel
 from tests.kernel.scripted import refusal
 
@@ -457,4 +457,4 @@ def test_only_a_forbidden_change_is_put_down_to_an_owner(monkeypatch, number, wo
 )
 def test_a_rule_ends_all_if_it_refuses_without_a_condition(rule, ends):
     parts = [{"xt": {"name": word[3:]}} if ":" in word else {word: None} for word in rule.split()]
-    assert ends_all({"expr": parts}) is ends
+    assert denies_by_default({}, [{"expr": parts}]) is ends

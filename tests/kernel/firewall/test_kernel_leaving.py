@@ -13,6 +13,7 @@ import pytest
 
 from meshd.plan.changes.diff import diff
 from meshd.plan.desired import desired
+from tests.kernel.iproute2 import ip_batch
 from tests.kernel.onehost import MARK, UNDERLAY, VNI, WAIT_S, arrives, ip, packet_socket, token
 
 FAR = 1 << 30  # sequence numbers further on than any window reaches
@@ -272,8 +273,7 @@ def test_what_other_machines_send_to_the_tunnel_s_port_by_this_host_passes(site,
     s, machine = site(family), make_netns()
     where = UNDERLAY[family]
     nodad = "nodad" if family == 6 else ""
-    s.host.run("ip", "link", "add", "tap0", "type", "veth", "peer", "name", "eth0", "netns", machine.name)
-    s.host.run("ip", "link", "set", "tap0", "up")
+    ip_batch(s.host, f"link add tap0 type veth peer name eth0 netns {machine.name}", "link set tap0 up")
     machine.run("ip", "link", "set", "eth0", "up")
     if how == "bridged":
         if not Path("/proc/sys/net/bridge").exists():

@@ -317,10 +317,10 @@ def test_elements_go_through_the_applier_in_one_transaction_a_run(host):
     with host.call(Namespace) as kernel:
         host.call(kernel.apply, [SetFirewall(TEXT, tuple(MEMBERS.items()))])
         third = element("members4", THIRD)
-        before = host.call(kernel._firewall.generation)
+        before = host.call(kernel._firewall.socket.generation)
         todo = [PutElement(third, b""), PutElement(PORT, LEADS), DelElement(element("members4", FIRST))]
         assert host.call(kernel.apply, todo) == []
-        assert host.call(kernel._firewall.generation) - before == 2
+        assert host.call(kernel._firewall.socket.generation) - before == 2
         found = host.call(kernel.dump, "0badcafe", TEXT).ours
         assert found.elements == {PORT: LEADS, third: b"", element("members4", SECOND): b""}
 
@@ -354,8 +354,8 @@ def test_many_elements_are_several_messages_and_all_there(host):
 def test_a_socket_of_ours_is_known_by_its_port(host):
     echoes = OwnEvents()
     firewall = Firewall(echoes)
-    host.call(firewall.generation)
-    assert echoes.is_port(firewall._socket.link().port_id)
+    host.call(firewall.socket.generation)
+    assert echoes.is_port(firewall.socket.link().port_id)
     firewall.close()
 
 
@@ -377,9 +377,9 @@ def test_tables_are_set_and_elements_written_only_where_they_differ(host):
     steps = [(SMALL, None), (SMALL, {}), (SMALL, ELEMENTS)]
     assert [host.call(firewall.set, *step) for step in steps] == [True, False, True]
     host.call(firewall.current)[1].clear()  # the caller's own copy
-    before = host.call(firewall.generation)
+    before = host.call(firewall.socket.generation)
     host.call(firewall.change, ELEMENTS, member_elements([THIRD]))
-    assert (host.call(firewall.generation), firewall.elements) == (before, ELEMENTS)
+    assert (host.call(firewall.socket.generation), firewall.elements) == (before, ELEMENTS)
 
 
 def test_what_was_read_or_committed_here_is_not_listed_again(host, monkeypatch):
@@ -391,10 +391,10 @@ def test_what_was_read_or_committed_here_is_not_listed_again(host, monkeypatch):
     host.call(restarted(host).set, SMALL, MEMBERS)
     host.call(host.firewall.current, SMALL)[1].clear()
     assert known() == (SMALL, MEMBERS)
-    host.call(host.firewall.run, "add table ip other\n")
+    host.call(host.firewall.socket.run, "add table ip other\n")
     host.call(host.firewall.change, MEMBERS, {})
     assert known() == (SMALL, MEMBERS)
-    assert [host.call(host.firewall.has, family, "other") for family in ("ip", "inet")] == [True, False]
+    assert ("other", "ip") in host.call(host.firewall.socket.tables)
     host.call(host.firewall.set, "")
     assert known() == ("", {})
 
@@ -404,7 +404,7 @@ def test_a_script_of_ours_hides_no_commit_of_somebody_else(host):
     host.run("nft", "flush map inet meshd m_everywhere4")
     assert host.call(host.firewall.current) == (SMALL, MEMBERS)
     host.run("nft", "flush set inet meshd m_members4")
-    host.call(host.firewall.run, "add table ip other\n")
+    host.call(host.firewall.socket.run, "add table ip other\n")
     assert host.call(host.firewall.current) == (SMALL, {})
 
 
@@ -444,7 +444,7 @@ def test_a_kernel_without_nfnetlink_has_no_tables_but_a_lack_of_descriptors_is_a
     firewall = Firewall(OwnEvents())
     no_sockets(monkeypatch, errno.EPROTONOSUPPORT)
     firewall.change(MEMBERS, {})
-    assert (firewall.generation(), firewall.current(), firewall.elsewhere()) == (None, ("", {}), [])
+    assert (firewall.socket.generation(), firewall.current(), firewall.elsewhere()) == (None, ("", {}), [])
     no_sockets(monkeypatch, errno.EMFILE)
     with pytest.raises(KernelError, match="Too many open files"):
         firewall.current()
@@ -454,7 +454,7 @@ def test_a_kernel_without_nf_tables_has_no_tables_but_a_failed_dump_is_an_error(
     link, firewall = Scripted().opened_by_all(monkeypatch), Firewall(OwnEvents())
     for number in (errno.EINVAL, errno.EOPNOTSUPP):
         link.listed = refusal(number)
-        assert (firewall.generation(), firewall.current()) == (None, ("", {}))
+        assert (firewall.socket.generation(), firewall.current()) == (None, ("", {}))
     link.listed = refusal(errno.ENOBUFS)
     with pytest.raises(KernelError, match="ENOBUFS"):
         firewall.current()
@@ -493,4 +493,4 @@ def test_a_changed_rule_shows_though_as_many_are_left_and_in_whichever_family(ho
     host.run("nft", "flush chain bridge meshd c; add rule bridge meshd c drop")
     assert host.call(host.firewall.current) == (UNKNOWN, {})
     host.call(host.firewall.set, "")
-    assert host.call(host.firewall.tables) == []
+    assert host.call(host.firewall.socket.tables) == []

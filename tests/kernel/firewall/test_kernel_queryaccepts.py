@@ -9,6 +9,7 @@ import pytest
 from meshd.errors import KernelError
 from meshd.kernel.firewall import foreign, legacy, nfttool, queryaccepts
 from meshd.kernel.netlink.own_events import OwnEvents
+from tests.kernel.iproute2 import ip_batch
 from tests.kernel.scripted import refusal
 
 INPUT = "type filter hook input priority 0;"
@@ -118,8 +119,7 @@ ZONES = {
 
 
 def test_jumps_are_followed_with_the_name_and_address_of_each_bridge(netns):
-    netns.run("ip", "link", "add", "mo01234567", "type", "bridge")
-    netns.run("ip", "address", "add", "10.9.0.1/24", "dev", "mo01234567")
+    ip_batch(netns, "link add mo01234567 type bridge", "address add 10.9.0.1/24 dev mo01234567")
     for rules, passes in ZONES.items():
         netns.run("nft", "-f", "-", input=f"""
             flush ruleset

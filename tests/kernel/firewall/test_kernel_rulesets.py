@@ -52,7 +52,7 @@ class Daemon:
         return [[each.what for each in some] for some in self.netns.call(self.tables.findings, None)]
 
     def generation(self):
-        return self.netns.call(self.kernel._firewall.generation)
+        return self.netns.call(self.kernel._firewall.socket.generation)
 
 
 @pytest.fixture

@@ -12,6 +12,7 @@ import pytest
 from meshd.bridges import managers as files
 from meshd.plan.host import managers
 from meshd.plan.host.bridges import Nic
+from tests.kernel.iproute2 import ip_batch
 
 ROOT = Path(__file__).resolve().parents[3]
 NETWORKD = Path("/usr/lib/systemd/systemd-networkd")
@@ -98,8 +99,7 @@ def test_networkd_leaves_our_devices_alone_and_makes_a_bridge_as_told(netns, alo
     ours = ["mo01234567", "mox01234567", "mh01234567", "mp89abcdef", "ms01234567"]
     for name in (*ours, "mobile0", "mo0123456"):
         netns.run("ip", "link", "add", name, "type", "bridge")
-    netns.run("ip", "link", "add", "eth0", "type", "veth", "peer", "name", "far0")
-    netns.run("ip", "link", "set", "far0", "up")
+    ip_batch(netns, "link add eth0 type veth peer name far0", "link set far0 up")
     index = {link["ifname"]: link["ifindex"] for link in netns.json("ip", "-j", "link")}
     mac = netns.json("ip", "-j", "link", "show", "dev", "eth0")[0]["address"]
     alone.start()

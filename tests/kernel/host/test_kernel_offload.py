@@ -19,6 +19,7 @@ from meshd.kernel.host.offload import CHECKSUMS, Device
 from meshd.kernel.namespace import Namespace
 from meshd.plan.host.ownaddress import AddressCriteria
 from tests.ethtool import ETHTOOL_STXCSUM, switch
+from tests.kernel.iproute2 import ip_batch
 
 ETH_P_ALL, SOL_PACKET, PACKET_AUXDATA, TP_STATUS_CSUMNOTREADY = 3, 263, 8, 8
 
@@ -96,8 +97,7 @@ def test_what_is_no_checksum_does_not_count():
 
 
 def test_a_bridge_stands_on_its_card_and_not_on_containers_ports(host):
-    host.run("ip", "link", "add", "br0", "type", "bridge")
-    host.run("ip", "link", "add", "card", "type", "ifb")
+    ip_batch(host, "link add br0 type bridge", "link add card type ifb")
     for port in ("card", "eth0"):
         host.run("ip", "link", "set", port, "master", "br0")
     host.run("ip", "addr", "add", "192.0.2.10/24", "dev", "br0")

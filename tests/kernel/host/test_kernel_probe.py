@@ -5,6 +5,7 @@ import socket
 import pytest
 
 from meshctl.namespaces import probe
+from tests.kernel.iproute2 import ip_batch
 
 
 @pytest.fixture
@@ -13,9 +14,12 @@ def pair(make_netns):
     one, two = make_netns(), make_netns()
     one.run("ip", "link", "add", "eth0", "type", "veth", "peer", "eth0", "netns", two.name)
     for number, netns in enumerate((one, two), 1):
-        netns.run("ip", "address", "add", f"10.8.0.{number}/24", "dev", "eth0")
-        netns.run("ip", "address", "add", f"fd00::{number}/64", "dev", "eth0", "nodad")
-        netns.run("ip", "link", "set", "eth0", "up")
+        ip_batch(
+            netns,
+            f"address add 10.8.0.{number}/24 dev eth0",
+            f"address add fd00::{number}/64 dev eth0 nodad",
+            "link set eth0 up",
+        )
     return one, two, one.json("ip", "-j", "link", "show", "eth0")[0]["address"]
 
 
@@ -43,8 +47,11 @@ def test_a_container_is_found_by_its_mac_and_tries_each_way(pair):
 def test_an_endpoint_that_shares_its_parents_mac_is_found_by_its_alias(pair, make_netns):
     host, _, mac = pair
     container, endpoint = make_netns(), "e1" * 16
-    host.run("ip", "link", "add", "link", "eth0", "name", "shared", "type", "macvlan", "mode", "passthru")
-    host.run("ip", "link", "set", "shared", "alias", f"meshd:c1:a1:{endpoint}", "netns", container.name)
+    ip_batch(
+        host,
+        "link add link eth0 name shared type macvlan mode passthru",
+        f"link set shared alias meshd:c1:a1:{endpoint} netns {container.name}",
+    )
 
     def devices(endpoint):
         with probe.namespace_of({"id": endpoint, "mac": mac, "ip": "10.8.0.9"}) as within:

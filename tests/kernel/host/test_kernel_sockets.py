@@ -10,6 +10,7 @@ import pytest
 
 from meshd.kernel.host.sockets import Listener, listeners
 from tests.kernel.inplace import refusal
+from tests.kernel.iproute2 import ip_batch
 from tests.kernel.scripted import several_buffers
 
 TCP, UDP = 6, 17
@@ -64,8 +65,7 @@ def test_a_connected_socket_has_no_port_for_others(netns, opened_here):
 
 
 def test_the_kernels_own_vxlan_socket_shows_too(netns):
-    netns.run("ip", "link", "add", "vx9", "type", "vxlan", "id", "9", "dstport", "4789", "local", "127.0.0.1")
-    netns.run("ip", "link", "set", "vx9", "up")
+    ip_batch(netns, "link add vx9 type vxlan id 9 dstport 4789 local 127.0.0.1", "link set vx9 up")
     assert [(found.protocol, found.port) for found in netns.call(listeners)] == [(UDP, 4789)]
 
 

@@ -13,6 +13,7 @@ from meshd.kernel.rows import addresses
 from meshd.model import Address
 from meshd.plan.host.ownaddress import AddressCriteria
 from tests.kernel.inplace import card
+from tests.kernel.iproute2 import ip_batch
 from tests.kernel.layout import ALIAS, MARK, ip
 
 
@@ -20,12 +21,18 @@ from tests.kernel.layout import ALIAS, MARK, ip
 def host(netns):
     """eth0 (MTU 1400) with 192.0.2.10/24, eth1 with 198.51.100.10/24 and 2001:db8::10/64, without routes beyond."""
     for n, mtu in enumerate((1400, 9000)):
-        netns.run("ip", "link", "add", f"eth{n}", "mtu", str(mtu), "type", "veth", "peer", "name", f"far{n}")
-        netns.run("ip", "link", "set", f"far{n}", "up")
-        netns.run("ip", "link", "set", f"eth{n}", "up")
-    netns.run("ip", "addr", "add", "192.0.2.10/24", "dev", "eth0")
-    netns.run("ip", "addr", "add", "198.51.100.10/24", "dev", "eth1")
-    netns.run("ip", "addr", "add", "2001:db8::10/64", "dev", "eth1", "nodad")
+        ip_batch(
+            netns,
+            f"link add eth{n} mtu {mtu} type veth peer name far{n}",
+            f"link set far{n} up",
+            f"link set eth{n} up",
+        )
+    ip_batch(
+        netns,
+        "addr add 192.0.2.10/24 dev eth0",
+        "addr add 198.51.100.10/24 dev eth1",
+        "addr add 2001:db8::10/64 dev eth1 nodad",
+    )
     with netns.call(Namespace) as namespace:
         netns.kernel = namespace
         yield netns
@@ -64,8 +71,7 @@ def test_a_given_address_is_known_however_it_is_written(host):
 
 
 def test_an_address_on_lo_has_the_mtu_of_the_way_out(host):
-    host.run("ip", "link", "set", "lo", "up")
-    host.run("ip", "addr", "add", "203.0.113.1/32", "dev", "lo")
+    ip_batch(host, "link set lo up", "addr add 203.0.113.1/32 dev lo")
     assert underlay(host, "203.0.113.1").mtu == 1500, "with no way out, Ethernet's: lo's own is no link's"
     route(host, "default", "nexthop", "via", "198.51.100.1", "nexthop", "via", "192.0.2.1")
     found = underlay(host, "203.0.113.1")
@@ -90,9 +96,9 @@ def test_without_a_default_route_and_with_several_cards_the_operator_has_to_say(
 def test_a_lone_card_needs_no_default_route_and_containers_bridges_are_no_cards(host):
     host.run("ip", "link", "del", "eth1")
     for name, address in (("docker0", "172.17.0.1/16"), ("mesh", "10.1.0.1/24")):
-        host.run("ip", "link", "add", name, "type", "bridge")
-        host.run("ip", "addr", "add", address, "dev", name)
-        host.run("ip", "link", "set", name, "up")
+        ip_batch(
+            host, f"link add {name} type bridge", f"addr add {address} dev {name}", f"link set {name} up"
+        )
     assert underlay(host).address == "192.0.2.10"
 
 
@@ -141,9 +147,7 @@ def test_a_lost_address_is_replaced_by_another_of_its_card_alone(host):
 
 
 def test_a_card_that_went_into_a_bridge_has_its_address_there(host):
-    host.run("ip", "link", "add", "br0", "type", "bridge")
-    host.run("ip", "link", "set", "br0", "up")
-    host.run("ip", "link", "set", "eth0", "master", "br0")
+    ip_batch(host, "link add br0 type bridge", "link set br0 up", "link set eth0 master br0")
     host.run("ip", "addr", "del", "192.0.2.10/24", "dev", "eth0")
     host.run("ip", "addr", "add", "192.0.2.44/24", "dev", "br0")
     assert underlay(host, before="192.0.2.10", card="eth0").address == "192.0.2.44"
@@ -205,8 +209,11 @@ def test_a_multipath_default_route_has_devices_too(host):
 
 def test_temporary_and_deprecated_addresses_are_not_taken(host):
     host.run("ip", "addr", "del", "2001:db8::10/64", "dev", "eth1")
-    host.run("ip", "addr", "add", "2001:db8::10/64", "dev", "eth1", "nodad", "preferred_lft", "0")
-    host.run("ip", "addr", "add", "2001:db8::11/64", "dev", "eth1", "nodad")
+    ip_batch(
+        host,
+        "addr add 2001:db8::10/64 dev eth1 nodad preferred_lft 0",
+        "addr add 2001:db8::11/64 dev eth1 nodad",
+    )
     route(host, "default", "via", "2001:db8::1", "dev", "eth1")
     assert underlay(host).address == "2001:db8::11"
 
@@ -266,9 +273,12 @@ def test_the_hosts_own_prefixes_are_told_and_nothing_that_all_have(host):
 
 
 def test_prefixes_on_our_own_devices_are_not_the_hosts_and_those_on_another_clusters_are(host):
-    host.run("ip", "link", "add", "mo00000001", "type", "bridge")
-    host.run("ip", "addr", "add", "10.9.0.1/24", "dev", "mo00000001")
-    host.run("ip", "link", "set", "mo00000001", "up")
+    ip_batch(
+        host,
+        "link add mo00000001 type bridge",
+        "addr add 10.9.0.1/24 dev mo00000001",
+        "link set mo00000001 up",
+    )
     assert "10.9.0.0/24" in underlay(host, "192.0.2.10").routes
     host.run("ip", "link", "set", "mo00000001", "alias", ALIAS)
     assert "10.9.0.0/24" not in underlay(host, "192.0.2.10").routes

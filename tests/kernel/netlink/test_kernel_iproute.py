@@ -9,6 +9,7 @@ import trio
 
 from meshd.errors import KernelError
 from meshd.kernel.netlink import iproute
+from tests.kernel.iproute2 import ip_batch
 
 
 def route_to(destination):
@@ -17,8 +18,7 @@ def route_to(destination):
 
 
 async def test_a_worker_thread_beside_trio_looks_routes_up_in_its_own_namespace(netns):
-    netns.run("ip", "link", "add", "eth0", "index", "50", "up", "type", "bridge")
-    netns.run("ip", "address", "add", "10.1.0.2/24", "dev", "eth0")
+    ip_batch(netns, "link add eth0 index 50 up type bridge", "address add 10.1.0.2/24 dev eth0")
     route = await trio.to_thread.run_sync(netns.call, route_to, "10.1.0.9")
     assert (route.get("oif"), route.get("prefsrc")) == (50, "10.1.0.2")
 

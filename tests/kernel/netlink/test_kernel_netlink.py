@@ -12,6 +12,7 @@ from meshd.kernel.devices import linkdump
 from meshd.kernel.netlink import frames, netlink
 from meshd.kernel.rows import rows
 from meshd.plan.objects import FdbKey, FdbTarget
+from tests.kernel.iproute2 import ip_batch
 
 
 def key(n, device="vx0"):
@@ -52,8 +53,7 @@ def test_each_error_goes_to_the_request_that_caused_it_and_the_others_are_done(l
 
 def test_an_error_says_it_in_the_kernels_words(link, index, vxlan_bridge):
     assert link.transact(puts([1], index)) == [None]
-    vxlan_bridge.run("ip", "nexthop", "add", "id", "77", "via", "192.0.2.2", "fdb")
-    vxlan_bridge.run("ip", "nexthop", "add", "id", "78", "group", "77", "fdb")
+    ip_batch(vxlan_bridge, "nexthop add id 77 via 192.0.2.2 fdb", "nexthop add id 78 group 77 fdb")
     (error,) = link.transact(rows.put_fdb([(key(1), FdbTarget(nhid=78))], index, replace=True))
     assert error.errno == errno.EOPNOTSUPP
     assert error.words == "Cannot replace an existing non nexthop fdb with a nexthop"
@@ -69,7 +69,7 @@ def test_answers_come_in_the_order_of_the_requests(link, index):
     answers = link.get([linkdump.get_request(name) for name in names])
     assert isinstance(answers[1], KernelError)
     assert answers[1].errno == errno.ENODEV
-    found = [linkdump.parse(a, 0, len(a)).name for a in answers if isinstance(a, bytes)]
+    found = [linkdump.parse(a).name for a in answers if isinstance(a, bytes)]
     assert found == ["v0", "br0", "lo"]
 
 
@@ -148,8 +148,6 @@ def test_lost_acknowledgements_count_as_failures_and_the_socket_goes_on(link, in
 def test_the_kernels_dump_errors_are_errors_in_its_words(link):
     request = bytearray(rows.dump_request(rows.AF_BRIDGE))
     request[frames.HEADER_BYTES + 8] = 1  # a state, which a dump cannot be filtered by
-    if not link.strict:
-        pytest.skip("strict checking of dumps (kernel 4.20)")
     with pytest.raises(KernelError, match="Invalid values in header") as caught:
         link.dump(bytes(request))
     assert caught.value.errno == errno.EINVAL

@@ -54,7 +54,7 @@ def test_a_socket_has_room_a_timeout_and_short_errors_with_words(sockets, link):
     assert [sock.getsockopt(270, option) for option in (10, 11, 12)] == [1, 1, 1]
     assert sock.getsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF) == 8 << 20
     assert struct.unpack("@ll", sock.getsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, 16)) == (10, 0)
-    assert (link.strict, link.fileno()) == (True, sock.fileno())
+    assert link.fileno() == sock.fileno()
     assert link.port_id == sock.getsockname()[0] != 0
 
 
@@ -64,7 +64,7 @@ def test_a_socket_does_without_strict_dumps_and_privilege_and_is_closed_on_other
         netlink.Netlink()
     assert sockets.left_open() == []
     sockets.refused |= {(socket.SOL_SOCKET, 33): errno.EPERM, (270, 12): errno.ENOPROTOOPT}
-    assert not netlink.Netlink().strict
+    assert netlink.Netlink().port_id
     assert netlink.open_socket(0, 5000).getsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF) == 10_000
 
 
@@ -181,7 +181,7 @@ def test_a_large_transaction_is_cut_by_bytes_and_ends_at_a_refused_part(sockets,
     monkeypatch.setattr(config, "NETLINK_BATCH_BYTES", 40)
     assert link.atomically([], NOOP, NOOP) == []
     assert link.atomically([frames.request(1, 0, bytes(100)), NOOP], NOOP, NOOP) == []
-    assert numbers(link.atomically([UNKNOWN, UNKNOWN, NOOP], NOOP, NOOP)) == [errno.EOPNOTSUPP] * 2
+    assert numbers(link.atomically([UNKNOWN, UNKNOWN, NOOP, NOOP], NOOP, NOOP)) == [errno.EOPNOTSUPP] * 2
     assert sends(sockets) == [[1, -2, 3], [4, -5, 6], [7, 8, -9, 10]]
 
 

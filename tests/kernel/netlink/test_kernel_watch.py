@@ -32,6 +32,7 @@ from meshd.plan.changes.ops import (
 )
 from meshd.plan.elements import element
 from meshd.plan.objects import BROADCAST, Addr, FdbKey, FdbTarget, NeighKey, Route
+from tests.kernel.iproute2 import ip_batch
 from tests.kernel.layout import (
     BRIDGE,
     ENDPOINTS,
@@ -54,8 +55,14 @@ THERE = FdbTarget(dst=ip("192.0.2.2"))
 
 
 @pytest.fixture
-def host(netns):
-    assert netns.call(program, 0) == []
+def firewall():
+    """Whether ``host`` has our nftables tables."""
+    return True
+
+
+@pytest.fixture
+def host(netns, firewall):
+    assert netns.call(program, 0, 4, firewall) == []
     with netns.call(Namespace) as namespace:
         netns.kernel = namespace
         yield netns
@@ -72,15 +79,15 @@ async def until_sentinel(watch, grant):
         except BaseException as error:
             failed.append(error)
         finally:
-            subprocess.run(["ip", "link", "add", SENTINEL, "type", "bridge"], check=True)
-            subprocess.run(["ip", "link", "del", SENTINEL], check=True)
+            script = f"link add {SENTINEL} type bridge\nlink del {SENTINEL}\n"
+            subprocess.run(["ip", "-batch", "-"], input=script, text=True, check=True)
 
     found = []
     thread = threading.Thread(target=do)
     thread.start()
     with trio.fail_after(60):
         async for event in watch:
-            if event.overrun or event.name != SENTINEL:
+            if event == Overrun() or event.name != SENTINEL:
                 found.append(event)
             elif event.gone:
                 break
@@ -162,14 +169,15 @@ OTHERS = {
 }
 
 
-@pytest.mark.parametrize("line", OTHERS)
+@pytest.mark.parametrize(("line", "firewall"), [(line, " meshd" in line) for line in OTHERS], ids=OTHERS)
 def test_what_somebody_else_does_is_told(host, line):
     filled = line.format(
         vxlan=VXLAN, bridge=BRIDGE, veth=host_end(0).name, remote=mac(1).hex(":"), local=mac(0).hex(":"),
     )  # fmt: skip
-    host.run("nft", "add", "table", "ip", "other")
-    for there in ("203.0.113.4/32", "2001:db8:4::4/128"):
-        host.run("ip", "route", "add", there, "dev", BRIDGE, "proto", str(ROUTE_PROTOCOL))
+    if " ip other " in line:
+        host.run("nft", "add", "table", "ip", "other")
+    if line.startswith("ip route del"):
+        host.run("ip", "route", "add", line.split()[-1], "dev", BRIDGE, "proto", str(ROUTE_PROTOCOL))
     if line.endswith(" name mine0"):  # before Linux 6.2 only a device that is down can be renamed
         host.run(*filled.removesuffix(" name mine0").split(), "down")
     found = observe(host, lambda: host.run(*filled.split()))
@@ -192,15 +200,16 @@ NOISE = [
 ]
 
 
+@pytest.mark.parametrize("firewall", [False])
 @pytest.mark.parametrize("line", NOISE)
 def test_what_does_not_concern_us_is_not_told(host, line):
-    for setup in (
-        "ip link add br9 type bridge",
-        "ip link add x0 type veth peer name x1",
-        "ip link set x0 master br9",
-        f"ip route add 203.0.113.4/32 dev {BRIDGE}",
-    ):
-        host.run(*setup.split())
+    ip_batch(
+        host,
+        "link add br9 type bridge",
+        "link add x0 type veth peer name x1",
+        "link set x0 master br9",
+        f"route add 203.0.113.4/32 dev {BRIDGE}",
+    )
     if "other input" in line:
         host.run("nft", "add", "table", "inet", "other")
     found = observe(host, lambda: host.run(*line.format(bridge=BRIDGE, peer=PEER).split()))

@@ -184,7 +184,6 @@ def test_addresses_and_routes_of_both_families_are_heard(watch):
         assert events == [
             KernelEvent(what, 5, BRIDGE, gone) for what in ("address", "route") for gone in (False, True)
         ]
-    assert (events[0].overrun, Overrun().overrun) == (False, True)
 
 
 def test_a_change_is_ours_once_for_its_note(watch, echoes):

@@ -128,7 +128,7 @@ def test_addresses_read_as_they_were_meant(addr):
     assert (read["header"]["type"], read["index"], read["prefixlen"]) == (20, INDEX["b"], addr.prefix)
     assert read.get_attr("IFA_LOCAL") == read.get_attr("IFA_ADDRESS") == text(addr.ip)
     assert read.get_attr("IFA_FLAGS") == (0x02 if len(addr.ip) == 16 else None)
-    (seen,) = [addresses.parse_event(message, 0, len(message))]
+    (seen,) = addresses.parse([message])
     assert (seen.ip, seen.prefix, seen.protocol) == (addr.ip, addr.prefix, ROUTE_PROTOCOL)
 
 
@@ -146,7 +146,7 @@ def test_what_is_packed_is_what_is_parsed(pairs):
 def dumped(mac, ifindex, marks, where, age, last):
     """Pack a row as the kernel lists it."""
     ages = frames.attribute(3, age.to_bytes(16, "big"))
-    body = rows._NDMSG.pack(rows.AF_BRIDGE, 0, ifindex, *marks, 0) + frames.attribute(rows.NDA_LLADDR, mac)
+    body = rows.NDMSG.pack(rows.AF_BRIDGE, ifindex, *marks, 0) + frames.attribute(rows.NDA_LLADDR, mac)
     return frames.request(rows.RTM_NEWNEIGH, 0, body + frames.attribute(*where) + ages + last)
 
 

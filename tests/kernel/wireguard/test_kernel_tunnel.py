@@ -6,7 +6,8 @@ import errno
 import pytest
 
 from meshd.errors import KernelError
-from meshd.kernel.wireguard import barrier, tunnel
+from meshd.kernel.rows.rules import RTM_GETRULE
+from meshd.kernel.wireguard import tunnel
 from meshd.plan.tunnel import ROUTES, RULE, SINK, WITHOUT_DEVICE, Device, Peer, Steps, Tunnel, TunnelState
 from tests.kernel.inplace import DELLINK, GETLINK, NEWADDR, NEWLINK, refusal
 from tests.kernel.layout import ALIAS, ip
@@ -104,7 +105,7 @@ def test_removal_leaves_no_device_route_or_rule(here, end):
 
 
 def test_removal_is_no_error_on_a_host_without_ipv6(here, end):
-    here.link.refuse(barrier.RTM_GETRULE, errno.EAFNOSUPPORT)
+    here.link.refuse(RTM_GETRULE, errno.EAFNOSUPPORT)
     end.remove(NAME, SINK_NAME, WANT.prefix)
     assert here.link.sent == []
 

@@ -1,0 +1,45 @@
+"""Turns the errors of system calls and netlink requests into a KernelError that says what was being done."""
+
+import errno
+from collections.abc import Container, Iterable, Iterator
+from contextlib import contextmanager
+
+from meshd.errors import KernelError
+
+
+def about(what: str, error: KernelError | OSError) -> KernelError:
+    """Return an error about ``what``, with the errno and the kernel's message from ``error``."""
+    if isinstance(error, OSError):
+        return KernelError(what, errno=error.errno or 0, words=error.strerror or str(error))
+    return KernelError(what, error.hint, errno=error.errno, words=error.words)
+
+
+@contextmanager
+def converted(what: str) -> Iterator[None]:
+    """Raise an OSError from the block as a KernelError about ``what``."""
+    try:
+        yield
+    except OSError as error:
+        raise about(what, error) from None
+
+
+def first(answers: Iterable[KernelError | None], ignore: Container[int] = ()) -> KernelError | None:
+    """Return the first error among the answers to some requests, skipping the errnos in ``ignore``."""
+    return next((error for error in answers if error is not None and error.errno not in ignore), None)
+
+
+def check(what: str, answers: Iterable[KernelError | None], ignore: Container[int] = ()) -> None:
+    """Raise the ``first`` error, if there is one, as an error about ``what``."""
+    if error := first(answers, ignore):
+        raise about(what, error)
+
+
+def no_device(name: str) -> KernelError:
+    """Return the error for a device that does not exist."""
+    return KernelError(f"device {name}", errno=errno.ENODEV, words="does not exist")
+
+
+def name_taken(name: str) -> KernelError:
+    """Return the error for another program's device that has one of our names."""
+    what, hint = f"device {name} was not changed", "delete or rename it, if nothing else needs it"
+    return KernelError(what, hint, errno=errno.EEXIST, words="it exists without meshd's mark")
