@@ -26,6 +26,7 @@ from meshd.plan.part import Part, add_local, add_remotes, add_service, add_servi
 from meshd.plan.served import SERVICES_MAC
 from meshd.plan.source_routing import has_default_route
 from meshd.plan.view import View
+from meshd.state.addresses.layout import Prefix
 from meshd.state.networks import routed, vips
 from meshd.state.networks.allowed import allowed
 from meshd.state.networks.encrypted import is_encrypted
@@ -195,8 +196,9 @@ def network_part(view: View, network_id: NetworkId, members: Members) -> Part:
     part.devices = devices(view, part, network)
     for share in (part.devices, *part.ends.values()):
         kernels.join(part.kernel, share)
-    if part.devices.links[names.bridge(network_id)].localnet:
-        _open_loopback(part.kernel, (names.host(network_id),))
+    links, host = part.kernel.links, names.host(network_id)
+    if links[part.bridge].localnet and host in links:  # ports published on 127.0.0.1 need route_localnet
+        links[host] = msgspec.structs.replace(links[host], localnet=True)
     if overlay:
         add_remotes(part, view, members)
     if part.served:
@@ -242,11 +244,8 @@ def _container_devices(part: Part, view: View, local: Iterable[EndpointId], netw
             here = [view.endpoints[other] for other in local if other != id_]
             _shim(part, view, network, id_, attachment.parent, here)
         elif attachment is not None:
-            mark = names.container_device_alias(view.cluster, part.id, id_)
-            name = attachment.host_if
-            part.kernel.links[name] = objects.container_device(
-                name, cast("objects.LinkKind", network.driver), mark
-            )
+            name, mark = attachment.host_if, names.container_device_alias(view.cluster, part.id, id_)
+            part.kernel.links[name] = objects.container_device(name, network.driver, mark)
 
 
 def _shim(
@@ -300,8 +299,7 @@ def devices(view: View, part: Part, network: Network) -> objects.Kernel:
     """
     kernel, network_id, host = objects.Kernel(), part.id, bool(part.own)
     alias, mtu = names.alias(view.cluster, network_id), network_mtu(view, network)
-    bridge = names.bridge(network_id)
-    mac = names.gateway_mac(network_id)
+    bridge, mac = part.bridge, names.gateway_mac(network_id)
     netfilter = is_kubernetes(network) and view.bridge_netfilter
     publishes = bool(part.publishing) or view.served.get(network_id, False)
     kernel.links[bridge] = objects.Link(
@@ -326,29 +324,18 @@ def devices(view: View, part: Part, network: Network) -> objects.Kernel:
         if not has_default_route(network):
             server = ipaddress.ip_address(names.NAME_SERVERS[prefix.version == 6]).packed
             kernel.addrs |= _addresses(bridge, mac, {server: 8 * len(server)})
-            way = objects.Route(
-                bridge, prefix.network_address.packed, server, prefix.prefixlen, names.NAME_TABLE
-            )
-            kernel.routes[way] = None
+            kernel.routes[_route(bridge, prefix, server, names.NAME_TABLE)] = None
         if subnet.gateway and not network.internal:
             bits = prefix.max_prefixlen if host else prefix.prefixlen
             gateway = ipaddress.ip_address(subnet.gateway).packed
             kernel.addrs |= _addresses(bridge, mac, {gateway: bits})
             if is_encrypted(network) and not host:
-                kernel.routes[_pinned(bridge, prefix, gateway)] = None
+                kernel.routes[_route(bridge, prefix, gateway, tunnel.LOCAL_TABLE)] = None
     if network.driver == "overlay":
-        name = names.vxlan(network_id)
         here = tunnel.address(view.cluster, view.me) if is_encrypted(network) else view.hosts[view.me].vtep
-        kernel.links[name] = objects.Link(
-            name,
-            "vxlan",
-            alias,
-            mtu,
-            mac=names.vtep_mac(network_id, view.me),
-            master=bridge,
-            port=_tunnel_port(network),
-            vxlan=objects.Vxlan(network.vni, here, view.vxlan_port),
-        )
+        vxlan = objects.Vxlan(network.vni, here, view.vxlan_port)
+        name, mac, port = part.device, names.vtep_mac(network_id, view.me), _tunnel_port(network)
+        kernel.links[name] = objects.Link(name, "vxlan", alias, mtu, mac, bridge, port, vxlan)
     return kernel
 
 
@@ -379,12 +366,13 @@ def host_end(view: View, id_: EndpointId, endpoint: Endpoint, network: Network) 
         # The endpoint predates the last reboot, so its device is gone; it will be released soon.
         return kernel
     alias, mtu = names.alias(view.cluster, endpoint.network), network_mtu(view, network)
-    is_host, far = attachment.netns_cookie == HOST_NETNS, names.host(endpoint.network)
+    is_host = attachment.netns_cookie == HOST_NETNS
+    port, far = attachment.host_if, names.host(endpoint.network)
     # Any endpoint may become a service's backend and then connect to that service. br_netfilter may send such
     # a connection back out of the same port, which needs hairpin mode.
     hairpin = bool(endpoint.published) or (endpoint.network in view.served and not is_host)
-    kernel.links[attachment.host_if] = objects.Link(
-        attachment.host_if,
+    kernel.links[port] = objects.Link(
+        port,
         "veth",
         names.alias(view.cluster, endpoint.network, id_),
         mtu,
@@ -393,73 +381,45 @@ def host_end(view: View, id_: EndpointId, endpoint: Endpoint, network: Network) 
         peer=far if is_host else None,
     )
     if is_host:
-        kernel.links[far] = objects.Link(
-            far, "veth", alias, mtu, mac=endpoint.mac, peer=attachment.host_if, narrow=True
-        )
-        kernel.addrs |= _addresses(far, endpoint.mac, {ip: _prefixlen(network, ip) for ip in endpoint.ips})
-        kernel.routes |= dict.fromkeys(_other_subnets(network, endpoint, far))
-        if is_encrypted(network):
-            kernel.routes |= dict.fromkeys(_pinned_subnets(network, endpoint, far))
-    kernel.fdb[objects.FdbKey(attachment.host_if, endpoint.mac, "master")] = objects.FdbTarget(local=True)
-    kernel.elements.update(
-        firewall.own_port_elements(attachment.host_if, endpoint)
-        if is_host
-        else firewall.port_elements(
-            attachment.host_if, endpoint, vips.packed(network), allowed(network.options, attachment.allow)
-        )
-    )
+        kernel.links[far] = objects.Link(far, "veth", alias, mtu, mac=endpoint.mac, peer=port, narrow=True)
+        _address_host(kernel, far, endpoint, network)
+        kernel.elements |= firewall.own_port_elements(port, endpoint)
+    else:
+        permissions = allowed(network.options, attachment.allow)
+        kernel.elements |= firewall.port_elements(port, endpoint, vips.packed(network), permissions)
+    kernel.fdb[objects.FdbKey(port, endpoint.mac, "master")] = objects.FdbTarget(local=True)
     kernel.elements.update(firewall.routed_elements(endpoint, routed.families(network.options)))
-    if endpoint.published:
-        kernel.elements.update(firewall.published_elements(endpoint))
+    kernel.elements.update(firewall.published_elements(endpoint))
     if hairpin:
-        kernel.elements.update(firewall.loop_elements(attachment.host_if, endpoint))
+        kernel.elements.update(firewall.loop_elements(port, endpoint))
     return kernel
 
 
-def _other_subnets(network: Network, mine: Endpoint, device: str) -> Iterator[objects.Route]:
-    """Yield routes through the host's own device to the subnets in which it has no address.
+def _address_host(kernel: objects.Kernel, device: str, mine: Endpoint, network: Network) -> None:
+    """Add the addresses of the host's own device, and its routes to the subnets in which it has none.
 
     The routes have no gateway, because all hosts share the gateway's MAC. A container that was attached
     before a subnet was added gets its route when it is reattached.
     """
+    prefixes = [ipaddress.ip_network(subnet.cidr) for subnet in network.subnets]
+    held = {
+        ip: next((each.prefixlen for each in prefixes if ipaddress.ip_address(ip) in each), 8 * len(ip))
+        for ip in mine.ips
+    }
+    kernel.addrs |= _addresses(device, mine.mac, held)
     source = {len(ip): ip for ip in mine.ips}
-    for prefix in (ipaddress.ip_network(subnet.cidr) for subnet in network.subnets):
+    for prefix in prefixes:
         ip = source.get(len(prefix.network_address.packed))
         if ip is not None and ipaddress.ip_address(ip) not in prefix:
-            yield objects.Route(device, prefix.network_address.packed, ip, prefix.prefixlen)
+            kernel.routes[_route(device, prefix, ip, 0)] = None
+        if ip is not None and is_encrypted(network):
+            kernel.routes[_route(device, prefix, ip, tunnel.LOCAL_TABLE)] = None
 
 
-def _pinned(
-    device: str, subnet: ipaddress.IPv4Network | ipaddress.IPv6Network, source: bytes
-) -> objects.Route:
-    """Return the route to a subnet of an encrypted network, in the routing table ``local``.
+def _route(device: str, subnet: Prefix, source: bytes, table: int) -> objects.Route:
+    """Return the route to a subnet.
 
-    If the route were only in the main table, a VPN's routing rule could divert the host's packets for
-    containers to the LAN.
+    An encrypted network's subnets also get one in the table ``local``. If the route were only in the main
+    table, a VPN's routing rule could divert the host's packets for containers to the LAN.
     """
-    return objects.Route(device, subnet.network_address.packed, source, subnet.prefixlen, tunnel.LOCAL_TABLE)
-
-
-def _pinned_subnets(network: Network, mine: Endpoint, device: str) -> Iterator[objects.Route]:
-    """Yield a route in the table ``local`` to each subnet, through the host's own device (``_pinned``)."""
-    source = {len(ip): ip for ip in mine.ips}
-    for prefix in (ipaddress.ip_network(subnet.cidr) for subnet in network.subnets):
-        if (ip := source.get(len(prefix.network_address.packed))) is not None:
-            yield _pinned(device, prefix, ip)
-
-
-def _open_loopback(kernel: objects.Kernel, devices: Iterable[str]) -> None:
-    """Enable route_localnet on those ``devices`` that exist. Ports published on 127.0.0.1 need it."""
-    for name in devices:
-        if name in kernel.links:
-            kernel.links[name] = msgspec.structs.replace(kernel.links[name], localnet=True)
-
-
-def _prefixlen(network: Network, ip: bytes) -> int:
-    """Return the prefix length of the subnet that contains ``ip``, or 32 or 128 if none does."""
-    address = ipaddress.ip_address(ip)
-    for subnet in network.subnets:
-        prefix = ipaddress.ip_network(subnet.cidr)
-        if address in prefix:
-            return prefix.prefixlen
-    return address.max_prefixlen
+    return objects.Route(device, subnet.network_address.packed, source, subnet.prefixlen, table)

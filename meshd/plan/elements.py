@@ -182,9 +182,14 @@ def element(name: str, *key: bytes) -> Element:
     return Element(name, _pack(SETS[name].key, key))
 
 
+def for_ip(name: str, ip: bytes) -> str:
+    """Return the one of the sets ``NAME4`` and ``NAME6`` that is for a packed address."""
+    return name + ("4" if len(ip) == 4 else "6")
+
+
 def virtual(ip: bytes) -> Element:
     """Build the element that marks a packed address as virtual."""
-    return element("vips4" if len(ip) == 4 else "vips6", ip)
+    return element(for_ip("vips", ip), ip)
 
 
 def data(name: str, *values: bytes) -> bytes:
@@ -213,9 +218,7 @@ def _unpack(kinds: tuple[str, ...], packed: bytes) -> list[bytes]:
 
 def device(of: Element) -> str:
     """Return the device name at the start of an element's key, or "" if there is none."""
-    if "ifname" not in SETS[of.set].key[0]:
-        return ""
-    return _device(of.key[:IFNAME_BYTES])
+    return _device(of.key[:IFNAME_BYTES]) if "ifname" in SETS[of.set].key[0] else ""
 
 
 def text(of: Element, value: bytes = b"", sets: Mapping[str, SetSpec] = SETS) -> str:
@@ -249,11 +252,9 @@ def declarations(family: str, sets: Mapping[str, SetSpec] = SETS) -> Iterable[st
             continue
         sort = "map" if spec.data else "set"
         unnamed = any(kind in _UNNAMED or kind[0] == "@" for kind in (*spec.key, *spec.data))
-        like = (_LIKE.get(kind, kind) for kind in spec.key)
-        kind = f"typeof {_join(like)}" if unnamed else f"type {_join(spec.key)}"
-        data_like = (_LIKE.get(kind, kind) if unnamed else kind for kind in spec.data)
-        leads = f" : {_join(data_like)}" if spec.data else ""
-        lines = "".join(f"\t\t{line}\n" for line in (kind + leads, *_options(spec)))
+        keyword, like = ("typeof", _LIKE) if unnamed else ("type", {})
+        sides = [" . ".join(like.get(kind, kind) for kind in side) for side in (spec.key, spec.data) if side]
+        lines = "".join(f"\t\t{line}\n" for line in (f"{keyword} {' : '.join(sides)}", *_options(spec)))
         yield f"\t{sort} {PREFIX}{name} {{\n{lines}\t}}\n"
 
 
@@ -269,10 +270,6 @@ def _options(spec: SetSpec) -> Iterable[str]:
         yield f"timeout {spec.timeout_s}s"
     if spec.initial:
         yield f"elements = {{ {', '.join(spec.initial)} }}"
-
-
-def _join(kinds: Iterable[str]) -> str:
-    return " . ".join(kinds)
 
 
 def commands(

@@ -94,6 +94,7 @@ from meshd.plan.elements import (
     data,
     declarations,
     element,
+    for_ip,
     virtual,
 )
 from meshd.plan.objects import Link
@@ -508,16 +509,13 @@ def port_elements(
     """
     name, mac = host_if.encode(), endpoint.mac
     found = {element("ports", name): b"", element("macs", name, mac): b""}
-    for ip in (*endpoint.ips, *also):
-        if len(ip) == 4:
-            found[element("ips4", name, mac + FRAME_TYPE[4], ip)] = b""
-            found[element("targets4", name, ip)] = b""
+    ips = [ip for ip in (*endpoint.ips, *also) if len(ip) == 4]
     if any(len(ip) == 16 for ip in endpoint.ips):
         found |= linklocal.scope_elements(host_if, names.bridge(endpoint.network))
-        for ip in (*endpoint.ips, *also, link_local(mac)):
-            if len(ip) == 16:
-                found[element("ips6", name, mac + FRAME_TYPE[16], ip)] = b""
-                found[element("targets6", name, ip)] = b""
+        ips += [ip for ip in (*endpoint.ips, *also, link_local(mac)) if len(ip) == 16]
+    for ip in ips:
+        found[element(for_ip("ips", ip), name, mac + FRAME_TYPE[len(ip)], ip)] = b""
+        found[element(for_ip("targets", ip), name, ip)] = b""
     if FORWARDING in allowed:
         found[element("forwarding", name, mac)] = b""
     for word, which in ((ADVERTISING, "advertising"), (DHCP, "dhcp")):
@@ -535,10 +533,8 @@ def loop_elements(host_if: str, endpoint: Endpoint) -> Elements:
     address detection would receive its own probes.
     """
     name = host_if.encode()
-    found = {element("loops", name, name): b""}
-    for ip in endpoint.ips:
-        found[element("selves4" if len(ip) == 4 else "selves6", ip, ip)] = b""
-    return found
+    selves = {element(for_ip("selves", ip), ip, ip): b"" for ip in endpoint.ips}
+    return {element("loops", name, name): b"", **selves}
 
 
 def own_port_elements(host_if: str, endpoint: Endpoint) -> Elements:
@@ -549,7 +545,7 @@ def own_port_elements(host_if: str, endpoint: Endpoint) -> Elements:
     which addresses are in use.
     """
     name = host_if.encode()
-    own = {element("targets4" if len(ip) == 4 else "targets6", name, ip): b"" for ip in endpoint.ips}
+    own = {element(for_ip("targets", ip), name, ip): b"" for ip in endpoint.ips}
     return {element("own", name): b"", **own}
 
 
@@ -565,11 +561,8 @@ def link_local(mac: bytes) -> bytes:
 
 def published_elements(endpoint: Endpoint) -> Elements:
     """Return the DNAT map elements for an endpoint's published ports."""
-    found: Elements = {}
-    for publication in readable(endpoint.published):
-        for ip in endpoint.ips:
-            found.update(_published(publication, ip))
-    return found
+    publications = readable(endpoint.published)
+    return dict(each for one in publications for ip in endpoint.ips for each in _published(one, ip))
 
 
 def _published(publication: Publication, ip: bytes) -> Iterator[tuple[Element, bytes]]:
@@ -593,11 +586,11 @@ def routed_elements(endpoint: Endpoint, families: Set[int]) -> Elements:
     are also opened on those addresses, except for ports published on one specific host address.
     """
     ips = [ip for ip in endpoint.ips if len(ip) in families]
-    found: Elements = {element("routed4" if len(ip) == 4 else "routed6", ip): b"" for ip in ips}
+    found: Elements = {element(for_ip("routed", ip), ip): b"" for ip in ips}
     for publication in readable(endpoint.published) if ips else ():
         for ip in ips:
             if publication.address is None and (4 if len(ip) == 4 else 6) in publication.families():
-                name, protocol = "open4" if len(ip) == 4 else "open6", bytes((publication.protocol,))
+                name, protocol = for_ip("open", ip), bytes((publication.protocol,))
                 key = element(name, ip, protocol, bytes(2)).key[:-FIELD_BYTES]
                 for _, port in publication.ports():
                     found[Element(name, key + _PORT.pack(port))] = b""
@@ -606,4 +599,4 @@ def routed_elements(endpoint: Endpoint, families: Set[int]) -> Elements:
 
 def member_elements(vteps: Iterable[bytes]) -> Elements:
     """Return the elements that accept VXLAN packets from these packed VTEP addresses."""
-    return {element("members4" if len(vtep) == 4 else "members6", vtep): b"" for vtep in vteps}
+    return {element(for_ip("members", vtep), vtep): b"" for vtep in vteps}

@@ -54,6 +54,10 @@ VXLAN, VETH, PEER, CONTAINER_DEVICE, SHIM, TUNNEL = "mv", "mh", "mp", "mu", "ms"
 SINK = "md"
 PREFIXES = (HOST, BRIDGE, VXLAN, VETH, PEER, CONTAINER_DEVICE, SHIM, TUNNEL, SINK)
 
+MAC_FOLLOWS = b"itsmac"  # precedes the MAC in an id that ``id_with_mac`` made
+LAN_TAIL = "lan"  # ends the alias of a LAN bridge
+CONTAINER_ALIAS_COLONS = 3
+
 
 def table(vxlan_port: int) -> str:
     """Return the name of the nftables tables of the cluster that uses this VXLAN port.
@@ -73,16 +77,11 @@ def _by_id(prefix: str) -> Callable[[bytes], str]:
     return lambda id_: prefix + id_.hex()[:NAME_HEX]
 
 
-vxlan = _by_id(VXLAN)
-"""Names the VXLAN device of an overlay network."""
-bridge = _by_id(BRIDGE)
-"""Names the bridge of an overlay or ``bridge`` network."""
-veth = _by_id(VETH)
-"""Names the end of an endpoint's veth pair that stays in the host's namespace."""
-peer = _by_id(PEER)
-"""Names the container end of an endpoint's veth pair, until the caller moves and renames it."""
-host = _by_id(HOST)
-"""Names the host's own device on an overlay network (--host-access)."""
+vxlan = _by_id(VXLAN)  # the VXLAN device of an overlay network
+bridge = _by_id(BRIDGE)  # the bridge of an overlay or ``bridge`` network
+veth = _by_id(VETH)  # the end of an endpoint's veth pair that stays in the host's namespace
+peer = _by_id(PEER)  # the container end of an endpoint's veth pair, until the caller moves and renames it
+host = _by_id(HOST)  # the host's own device on an overlay network (--host-access)
 shim = _by_id(SHIM)
 """Names the host's own device on a macvlan network (--host-access).
 
@@ -97,8 +96,7 @@ tunnel = _by_id(TUNNEL)
 wireguard-go names its socket after the device, so the name must be unique across a machine's network
 namespaces.
 """
-sink = _by_id(SINK)
-"""Names the device that drops the tunnel's packets while WireGuard is down, from the host's id."""
+sink = _by_id(SINK)  # drops the tunnel's packets while WireGuard is down; named from the host's id
 
 
 def sink_peer(host_id: bytes) -> str:
@@ -123,9 +121,6 @@ def _local_mac(seed: bytes) -> bytes:
 def endpoint_mac(endpoint: EndpointId) -> bytes:
     """Return the 6-byte MAC of an endpoint that did not request a specific one."""
     return mac_in(endpoint) or _local_mac(endpoint)
-
-
-MAC_FOLLOWS = b"itsmac"
 
 
 def id_with_mac(beginning: bytes, mac: bytes) -> EndpointId:
@@ -165,7 +160,7 @@ def alias(mark: str, network: NetworkId, endpoint: EndpointId = b"") -> str:
     even if it is renamed.
     """
     whose = f":{endpoint.hex()[:NAME_HEX]}" if endpoint else ""
-    return f"{MARK}:{mark}:{network.hex()}{whose}"
+    return alias_head(mark) + network.hex() + whose
 
 
 def container_device_alias(mark: str, network: NetworkId, endpoint: EndpointId) -> str:
@@ -176,9 +171,6 @@ def container_device_alias(mark: str, network: NetworkId, endpoint: EndpointId) 
 def lan_bridge_alias(mark: str, bridge: bytes) -> str:
     """Return the IFLA_IFALIAS of a LAN bridge. meshd owns the bridge, but not the host's addresses on it."""
     return f"{alias(mark, bridge)}:{LAN_TAIL}"
-
-
-LAN_TAIL = "lan"
 
 
 def is_lan_bridge(text: str) -> bool:
@@ -219,6 +211,3 @@ def alias_whose(text: str) -> bytes:
         return bytes.fromhex(text.rpartition(":")[2]) if text.count(":") == CONTAINER_ALIAS_COLONS else b""
     except ValueError:
         return b""
-
-
-CONTAINER_ALIAS_COLONS = 3

@@ -46,15 +46,13 @@ class Publication(msgspec.Struct, frozen=True):
         address, first, last, inner, inner_last, named = match.groups()
         protocol = (named or "tcp").lower()  # case-insensitive, as in Docker
         if protocol not in PROTOCOLS:
-            raise BadRequest(f"published: {text[:80]!r}: protocol {named} is not one of tcp, udp, sctp")
+            raise _invalid(text, f"protocol {named} is not one of tcp, udp, sctp")
         count = _count(text, int(first), int(last or first))
         if count != _count(text, int(inner), int(inner_last or inner)):
-            raise BadRequest(f"published: {text[:80]!r}: the two ranges differ in length")
+            raise _invalid(text, "the two ranges differ in length")
         if count > PUBLISHED_PORTS_MAX:
-            raise BadRequest(
-                f"published: {text[:80]!r}: {count} ports exceed the limit of {PUBLISHED_PORTS_MAX}",
-                "to expose all ports, give the endpoint an address on the underlay",
-            )
+            hint = "to expose all ports, give the endpoint an address on the underlay"
+            raise _invalid(text, f"{count} ports exceed the limit of {PUBLISHED_PORTS_MAX}", hint)
         family, packed = _address(text, address)
         return cls(family, packed, int(first), int(inner), count, PROTOCOLS[protocol])
 
@@ -72,11 +70,7 @@ class Publication(msgspec.Struct, frozen=True):
 
     def ports(self) -> Iterator[tuple[int, int]]:
         """Yield (port on the host, port in the container)."""
-        yield from zip(
-            range(self.first, self.first + self.count),
-            range(self.inner, self.inner + self.count),
-            strict=True,
-        )
+        return enumerate(range(self.inner, self.inner + self.count), self.first)
 
     def families(self) -> tuple[int, ...]:
         """Return 4, 6 or both."""
@@ -106,10 +100,9 @@ class Publication(msgspec.Struct, frozen=True):
     def parts(self) -> "Iterator[Publication]":
         """Split the range into ranges of at most PUBLISHED_RANGE_MAX ports."""
         for start in range(0, self.count, PUBLISHED_RANGE_MAX):
-            yield Publication(
-                self.family, self.address, self.first + start, self.inner + start,
-                min(PUBLISHED_RANGE_MAX, self.count - start), self.protocol,
-            )  # fmt: skip
+            count = min(PUBLISHED_RANGE_MAX, self.count - start)
+            first, inner = self.first + start, self.inner + start
+            yield Publication(self.family, self.address, first, inner, count, self.protocol)
 
 
 _STRETCH = 32
@@ -139,8 +132,7 @@ class PortIndex(Generic[Owner]):
         for protocol, stretch in _stretches(wanted):
             for owner, one in self._filed.get((protocol, stretch), ()):
                 port = one.clash(wanted)
-                # Report a conflict only in the bucket of its first port, because ranges may share several
-                # buckets.
+                # Ranges may share several buckets, so report a conflict only in that of its first port.
                 if port is not None and port // _STRETCH == stretch:
                     yield owner, one
 
@@ -196,11 +188,13 @@ def _stretches(one: Publication) -> Iterator[tuple[int, int]]:
     return ((one.protocol, stretch) for stretch in range(one.first // _STRETCH, last // _STRETCH + 1))
 
 
+def _invalid(text: str, why: str, hint: str = "") -> BadRequest:
+    return BadRequest(f"published: {text[:80]!r}: {why}", hint)
+
+
 def _count(text: str, first: int, last: int) -> int:
     if not 1 <= first <= last <= 65535:
-        raise BadRequest(
-            f"published: {text[:80]!r}: ports must be from 1 to 65535, with the lower port of a range first"
-        )
+        raise _invalid(text, "ports must be from 1 to 65535, with the lower port of a range first")
     return last - first + 1
 
 
@@ -210,18 +204,13 @@ def _address(text: str, said: str | None) -> tuple[int, bytes | None]:
     try:
         ip = ipaddress.ip_address(said.strip("[]"))
     except ValueError:
-        raise BadRequest(f"published: {text[:80]!r}: {said} is not an address") from None
+        raise _invalid(text, f"{said} is not an address") from None
     if (ip.version == 6) is not said.startswith("["):
-        raise BadRequest(
-            f"published: {text[:80]!r}: write an IPv6 address in [ ], and an IPv4 address without brackets"
-        )
+        raise _invalid(text, "write an IPv6 address in [ ], and an IPv4 address without brackets")
     if ip.is_multicast:
-        raise BadRequest(f"published: {text[:80]!r}: {ip} is not a host's address")
+        raise _invalid(text, f"{ip} is not a host's address")
     if ip.version == 6 and ip.is_loopback:
-        raise BadRequest(
-            f"published: {text[:80]!r}: the kernel does not route ::1 to a container",
-            "publish on 127.0.0.1 instead",
-        )
+        raise _invalid(text, "the kernel does not route ::1 to a container", "publish on 127.0.0.1 instead")
     return ip.version, None if ip.is_unspecified else ip.packed
 
 

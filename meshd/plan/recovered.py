@@ -10,8 +10,10 @@ the endpoint.
 import ipaddress
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
 
 import msgspec
+from msgspec.structs import replace
 
 from meshd.errors import BadRequest
 from meshd.model import (
@@ -95,12 +97,8 @@ def running(
             continue
         has = tuple(ipaddress.ip_address(text).packed for text in far.ips)
         if link.kind in CONTAINER_DEVICE_KINDS and has:
-            on = devices.get(far.link, "")
-            found.append(
-                RunningEndpoint(
-                    id_, network, device, far.name, far.mac, has, parent=on, parent_index=far.link
-                )
-            )
+            place = (id_, network, device, far.name, far.mac, has)
+            found.append(RunningEndpoint(*place, parent=devices.get(far.link, ""), parent_index=far.link))
         elif device in macs and (far.up or has):
             ips = ips or has  # ``ips`` is empty if the firewall was flushed
             ports = _joined({len(ip): published[ip] for ip in ips})
@@ -143,15 +141,11 @@ def _published(kernel: Kernel) -> dict[bytes, set[publish.Publication]]:
 def _joined(ports: Mapping[int, set[publish.Publication]]) -> tuple[str, ...]:
     """Format an endpoint's published ports. ``ports`` is keyed by the length of each of its addresses."""
     found = [
-        one if all(one in others for others in ports.values()) else _of_family(one, _family(length))
+        one if all(one in others for others in ports.values()) else replace(one, family=_family(length))
         for length, some in ports.items()
         for one in some
     ]
     return tuple(str(part) for one in publish.joined(found) for part in one.parts())
-
-
-def _of_family(one: publish.Publication, family: int) -> publish.Publication:
-    return msgspec.structs.replace(one, family=family)
 
 
 def _family(length: int) -> int:
@@ -212,10 +206,8 @@ def networks(kernel: Kernel, mark: str, me: HostId, now_ms: int) -> dict[Network
         id_ = names.alias_network(link.alias, mark)
         if id_ is not None and link.name == names.bridge(id_) and link.kind == "bridge":
             bare = Network(name(id_), "bridge", (), mtu=link.mtu, creator=me, created_ms=now_ms)
-            try:
+            with suppress(BadRequest):
                 found[id_] = _network(kernel, id_, bare)
-            except BadRequest:
-                continue
     return found
 
 
@@ -232,26 +224,18 @@ def _network(kernel: Kernel, id_: NetworkId, bare: Network) -> Network:
         options[kubernetes.OPTION] = "yes"
     if any(len(text) > OPTION_MAX_CHARS for text in options.values()):
         raise BadRequest("too many virtual addresses")
-    network = msgspec.structs.replace(
-        bare, internal=not gateways, options=options, host_access=host in kernel.links
-    )
+    network = replace(bare, internal=not gateways, options=options, host_access=host in kernel.links)
     if vxlan is not None and vxlan.vxlan is not None:
         for_all = vxlan.port is not None and vxlan.port.bcast_flood
-        network = msgspec.structs.replace(network, driver="overlay", vni=vxlan.vxlan.vni, broadcast=for_all)
+        network = replace(network, driver="overlay", vni=vxlan.vxlan.vni, broadcast=for_all)
     return lay_out(id_, network, prefixes, AddressSettings(gateways=gateways or _unused(kernel, prefixes)))
 
 
 def _prefixes(kernel: Kernel, devices: tuple[str, ...]) -> Iterator[Prefix]:
     """Yield the subnets in which ``devices`` have addresses, or to which they have routes."""
-    told = [
-        (each.ip, each.prefix)
-        for table in (kernel.addrs, kernel.routes)
-        for each in table
-        if each.dev in devices
-    ]
-    for ip, bits in told:
-        prefix = ipaddress.ip_network((ip, bits), strict=False)
-        if 0 < bits < prefix.max_prefixlen and not prefix.is_link_local:
+    for each in (each for table in (kernel.addrs, kernel.routes) for each in table if each.dev in devices):
+        prefix = ipaddress.ip_network((each.ip, each.prefix), strict=False)
+        if 0 < each.prefix < prefix.max_prefixlen and not prefix.is_link_local:
             yield prefix
 
 

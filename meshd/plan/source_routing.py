@@ -21,7 +21,6 @@ them whichever network has the default route. A socket that already has another 
 affected.
 """
 
-import ipaddress
 import zlib
 from collections.abc import Iterable, Iterator, Sequence
 
@@ -103,19 +102,12 @@ def ways(
     network, in which case a Way is yielded even without a default route.
     """
     table = TABLES + (zlib.crc32(endpoint.ifname.encode()) & 0xFFFFFF)
-    udp = sorted(
-        {
-            (one.inner, one.inner + one.count - 1)
-            for one in readable(endpoint.published)
-            if one.protocol == PROTOCOLS["udp"]
-        }
-    )
+    published = [one for one in readable(endpoint.published) if one.protocol == PROTOCOLS["udp"]]
+    udp = sorted({(one.inner, one.inner + one.count - 1) for one in published})
     mine = {4 if len(ip) == 4 else 6: text_ip(ip) for ip in endpoint.ips}
     outward = dict(gateways)
     for version, source in sorted(mine.items()):
-        prefixes = [
-            subnet.cidr for subnet in network.subnets if ipaddress.ip_network(subnet.cidr).version == version
-        ]
+        prefixes = [subnet.cidr for subnet in network.subnets if (":" in subnet.cidr) == (version == 6)]
         to_neighbours = [Rule(SERVERS, table, source, specific=True)] if shared else []
         if version not in outward:
             if shared:  # no gateway is needed, because this Way's only rule ignores default routes

@@ -187,12 +187,8 @@ def unanswered(want: Tunnel, seen: TunnelState) -> frozenset[bytes]:
 
     A live peer stays silent only if both hosts block incoming packets.
     """
-    found = seen.peers.items()
-    return frozenset(
-        key
-        for key, peer in found
-        if peer.silent_s > SILENT_S and key in want.peers and want.peers[key].keepalive
-    )
+    silent = (key for key, peer in seen.peers.items() if peer.silent_s > SILENT_S)
+    return frozenset(key for key in silent if key in want.peers and want.peers[key].keepalive)
 
 
 def findings(want: Tunnel, seen: TunnelState) -> Iterator[Finding]:

@@ -45,7 +45,7 @@ def diff(
     loss = _Loss(desired, actual)
     todo: list[Op] = [*_firewall(desired, actual)]
     todo += [ops.RenameLink(old, new) for old, new in renamed.items()]
-    todo += [*_links(desired, actual), *_on_devices(desired, actual, loss)]
+    todo += [*_links(desired, actual, loss), *_on_devices(desired, actual, loss)]
     if in_bulk and len(desired.fdb) >= MANY_ROWS and not (actual.fdb or actual.neigh or loss.absent):
         todo.append(ops.PutRows(desired.fdb, desired.neigh))
     else:
@@ -62,14 +62,12 @@ def _without_lan_bridges(actual: Kernel, gone: Kernel | None) -> Kernel:
 
     Such a bridge is deleted only if it was explicitly removed on this host (``gone``).
     """
-    kept = {
-        name
+    removed = gone.links if gone else {}
+    links = {
+        name: link
         for name, link in actual.links.items()
-        if names.is_lan_bridge(link.alias) and (gone is None or name not in gone.links)
+        if name in removed or not names.is_lan_bridge(link.alias)
     }
-    if not kept:
-        return actual
-    links = {name: link for name, link in actual.links.items() if name not in kept}
     return msgspec.structs.replace(actual, links=links)
 
 
@@ -111,9 +109,7 @@ class _Loss:
                     self.renumbered.add(name)
                 if "master" in fields:
                     self.moved.add(name)
-        for name, have in actual.links.items():
-            if have.master in self.remade:
-                self.moved.add(name)
+        self.moved |= {name for name, have in actual.links.items() if have.master in self.remade}
 
     def fdb(self, key: FdbKey) -> bool:
         return key.dev in self.remade or (key.where == "master" and key.dev in self.moved)
@@ -134,8 +130,7 @@ def _firewall(desired: Kernel, actual: Kernel) -> Iterator[Op]:
             yield ops.PutForwardAccepts(chain) if state.accepts else ops.DelForwardAccepts(chain)
 
 
-def _links(desired: Kernel, actual: Kernel) -> Iterator[Op]:
-    remade: set[str] = set()
+def _links(desired: Kernel, actual: Kernel, loss: _Loss) -> Iterator[Op]:
     for want in sorted(desired.links.values(), key=lambda link: (LINK_ORDER[link.kind], link.name)):
         have = actual.links.get(want.name)
         if have is None:
@@ -146,9 +141,8 @@ def _links(desired: Kernel, actual: Kernel) -> Iterator[Op]:
         if (want.kind in CONTAINER_DEVICE_KINDS and not want.parent) or (why and want.kind == "veth"):
             continue  # only an attach can create or recreate an endpoint's device
         if why:
-            remade.add(want.name)
             yield ops.RemakeLink(want, why)
-        elif have.master in remade or differing(want, have):
+        elif have.master in loss.remade or differing(want, have):
             yield ops.PutLink(want)
 
 
@@ -215,8 +209,8 @@ def _deletions(desired: Kernel, actual: Kernel, doomed: Kernel, loss: _Loss) -> 
     links = [link for name, link in doomed.links.items() if name not in desired.links]
     going = {link.name for link in links}
     leaving = going | {link.name for link in actual.links.values() if link.master in going}
-    for row in [row for row in doomed.neigh if row not in desired.neigh]:
-        if row.dev not in going and not loss.neigh(row.dev):
+    for row in doomed.neigh:
+        if row not in desired.neigh and row.dev not in going and not loss.neigh(row.dev):
             yield ops.DelNeigh(row)
     deleted = {key: None for key in doomed.fdb if key not in desired.fdb}
     for where in ("master", "self"):

@@ -37,16 +37,13 @@ def findings(
     if renamed:
         kernels.rename(actual, renamed)
     misnamed = [(kinds.LINK.named(new), f"is named {old}") for old, new in renamed.items()]
-    missing, stale = (
-        [
-            Finding(
-                *kinds.in_table(named, table),
-                f"{why}; {refused[named]}" if refused.get(named, why) != why else why,
-            )
-            for named, why in found
-        ]
-        for found in ([*misnamed, *_missing(desired, actual)], _stale(desired, actual))
-    )
+
+    def finding(named: Named, why: str) -> Finding:
+        also = refused.get(named, why)
+        return Finding(*kinds.in_table(named, table), why if also == why else f"{why}; {also}")
+
+    missing = [finding(*each) for each in (*misnamed, *_missing(desired, actual))]
+    stale = [finding(*each) for each in _stale(desired, actual)]
     return {"missing": missing, "stale": stale, "foreign": list(dump.foreign)}
 
 
@@ -83,11 +80,8 @@ def _otherwise(kind: Kind, desired: Kernel, actual: Kernel) -> Iterator[tuple[Na
 
 def _stale(desired: Kernel, actual: Kernel) -> Iterator[tuple[Named, str]]:
     for name in actual.links.keys() - desired.links.keys():
-        lan = names.is_lan_bridge(actual.links[name].alias)
-        why = (
-            f"{WHY_LOST}; to restore it, run: {shell.meshctl('bridge', 'create', name)}" if lan else WHY_STALE
-        )
-        yield kinds.LINK.named(name), why
+        lost = f"{WHY_LOST}; to restore it, run: {shell.meshctl('bridge', 'create', name)}"
+        yield kinds.LINK.named(name), lost if names.is_lan_bridge(actual.links[name].alias) else WHY_STALE
     for kind in (*kinds.ON_DEVICES, kinds.NEXTHOP):
         for key, value in kind.of(actual).items():
             says = kind.says(key, value)
@@ -97,6 +91,5 @@ def _stale(desired: Kernel, actual: Kernel) -> Iterator[tuple[Named, str]]:
     elif actual.firewall == desired.firewall:
         for element in actual.elements:
             yield kinds.ELEMENT.named(element), WHY_STALE
-    for chain, state in actual.forward_chains.items():
-        if state.accepts and chain in desired.forward_chains and not desired.forward_chains[chain].accepts:
-            yield kinds.FORWARD_CHAIN.named(chain), WHY_ACCEPTS_NOT_NEEDED
+    for chain in kernels.needless_accepts(actual, desired):
+        yield kinds.FORWARD_CHAIN.named(chain), WHY_ACCEPTS_NOT_NEEDED

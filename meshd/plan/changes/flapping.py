@@ -17,8 +17,7 @@ from meshd.plan.objects import Kernel
 
 FIGHT_REPAIRS_PER_MIN = 5  # this many repairs of one object suggest that another program is undoing them
 FIGHT_OBJECTS_MAX = 1024  # the most objects counted per comparison, since a flush can hit 100,000 entries
-# Repairs are counted over this period. An object's back-off state is dropped after this long without a
-# repair.
+# Repairs are counted over this period. An object's back-off is forgotten after this long without a repair.
 FIGHT_WINDOW_S = 60.0
 FIGHT_BACKOFF_S = 60.0  # the first pause in repairs; it doubles up to FIGHT_BACKOFF_MAX_S
 FIGHT_BACKOFF_MAX_S = 900.0  # the longest pause, so an endless conflict costs one repair every 15 minutes
@@ -89,30 +88,25 @@ class Fights:
         self.going = {
             named: fight for named, fight in self.going.items() if now - fight.until < FIGHT_WINDOW_S
         }
-        kept = {}
-        for named, times in self._times.items():
-            recent = tuple(time for time in times if now - time <= FIGHT_WINDOW_S)
-            if recent:
-                kept[named] = recent
-        self._times = kept
+        self._times = {
+            named: recent
+            for named, times in self._times.items()
+            if (recent := tuple(time for time in times if now - time <= FIGHT_WINDOW_S))
+        }
 
 
 def _in_themselves(repairs: Sequence[Op], found: Kernel) -> list[Op]:
     """Filter out the repairs that are needed only because their device is being repaired."""
-    again = {
-        op.link.name
-        for op in repairs
-        if isinstance(op, PutLink) and (isinstance(op, RemakeLink) or op.link.name not in found.links)
-    }
-    touched = {op.link.name for op in repairs if isinstance(op, PutLink)}
-    counted: list[Op] = []
-    for op in repairs:
+    links = [op for op in repairs if isinstance(op, PutLink)]
+    touched = {op.key for op in links}
+    again = {op.key for op in links if isinstance(op, RemakeLink) or op.key not in found.links}
+
+    def follows(op: Op) -> bool:
         if isinstance(op, PutLink):
-            if op.link.master not in again or isinstance(op, RemakeLink):
-                counted.append(op)
-        elif _bearer(op) not in touched:
-            counted.append(op)
-    return counted
+            return op.link.master in again and not isinstance(op, RemakeLink)
+        return _bearer(op) in touched
+
+    return [op for op in repairs if not follows(op)]
 
 
 def _bearer(op: Op) -> str:

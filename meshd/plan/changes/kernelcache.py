@@ -24,6 +24,7 @@ from meshd.plan.changes.flapping import Fights
 from meshd.plan.changes.rowevents import EntryEvent, RowKey
 from meshd.plan.elements import Elements
 from meshd.plan.host.orphans import orphans
+from meshd.plan.objects import Kernel
 from meshd.plan.part import (
     Part,
     add_local,
@@ -45,7 +46,7 @@ class KernelCache:
     """The desired and the believed state of this host's kernel."""
 
     def __init__(self) -> None:
-        self.have = objects.Kernel()  # the objects that the kernel is believed to have
+        self.have = Kernel()  # the objects that the kernel is believed to have
         self.failed: dict[ops.Op, KernelError] = {}  # ops that were refused since the last comparison
         # Local endpoints whose device is missing, and since when (monotonic seconds).
         self.vanished: dict[EndpointId, float] = {}
@@ -53,11 +54,11 @@ class KernelCache:
         self.orphans: dict[EndpointId, str] = {}
         self.withheld = False  # true if unwanted objects were kept because deletions were not allowed
         self.fights = Fights()  # objects that another program keeps changing
-        self._unwanted = objects.Kernel()  # objects that are believed to exist but are not desired
+        self._unwanted = Kernel()  # objects that are believed to exist but are not desired
         self._want: dict[NetworkId, Part] = {}
         # Per network, how many endpoints could not be given FDB and neighbour entries (Part.omitted).
         self._omitting: dict[NetworkId, int] = {}
-        self._gone = objects.Kernel()  # objects that may be deleted immediately
+        self._gone = Kernel()  # objects that may be deleted immediately
         self._of_port: dict[str, set[objects.FdbKey]] = {}  # the FDB entries in ``have``, by endpoint device
         self._plugged: dict[EndpointId, Attachment] = {}
         self._members: Elements = {}
@@ -67,7 +68,7 @@ class KernelCache:
     def compare(
         self,
         view: View,
-        found: objects.Kernel,
+        found: Kernel,
         now: float,
         *,
         deletions: bool,
@@ -100,7 +101,7 @@ class KernelCache:
         self.failed = {op: _flapping(wait) for op, wait in held.items()}
         todo = [op for op in todo if op not in held]
         repairs: list[ops.Op] = []
-        if todo and before != objects.Kernel():  # at start-up, no op counts as a repair
+        if todo and before != Kernel():  # at start-up, no op counts as a repair
             whole.forward_chains = desired.forward_chains(view, whole.firewall, before.forward_chains)
             owed = set(diff(whole, before, deletions=True))
             repairs = [op for op in todo if op not in owed and not _adapts(op, before)]
@@ -115,13 +116,13 @@ class KernelCache:
         links = self._unwanted.links.items()
         return [name for name, link in links if objects.made_by_attach(link) and name not in self._gone.links]
 
-    def _share_rows(self, whole: objects.Kernel) -> None:
+    def _share_rows(self, whole: Kernel) -> None:
         """Share the dicts of entries between ``have`` and the desired state if they are equal.
 
         This saves 30 MB at 100,000 endpoints. Call it only if no pending op concerns an FDB or neighbour
         entry.
         """
-        have, read = self.have, objects.Kernel()
+        have, read = self.have, Kernel()
         # Compare the sizes too: a desired entry on a missing port is absent without causing an op.
         if not self._unwanted.fdb and len(have.fdb) == len(whole.fdb):
             read.fdb, have.fdb = have.fdb, whole.fdb
@@ -180,7 +181,7 @@ class KernelCache:
         If only remote endpoints changed, only their FDB and neighbour entries are compared. ``view`` may then
         hold just those endpoints (View.narrow), and the firewall is not examined.
         """
-        wanted, touched, whole = objects.Kernel(), objects.Kernel(), set(networks)
+        wanted, touched, whole = Kernel(), Kernel(), set(networks)
         for network_id, some in endpoints.items():
             for id_ in some & view.attachments.keys():
                 if self._attached(network_id, id_, view.attachments[id_]):
@@ -191,9 +192,7 @@ class KernelCache:
         if new_hosts:
             self._hosts = dict(view.hosts)
         for network_id, some in endpoints.items():
-            if network_id not in whole and not self._change_endpoints(
-                view, network_id, some, wanted, touched
-            ):
+            if not (network_id in whole or self._change_endpoints(view, network_id, some, wanted, touched)):
                 whole.add(network_id)
         if whole:
             view = view.whole()
@@ -203,9 +202,8 @@ class KernelCache:
         actual = kernels.overlap(self.have, touched)
         kernels.join(actual, kernels.overlap(self.have, wanted))
         for element in actual.elements.keys() - wanted.elements.keys():
-            if not elements.device(element) and any(
-                element in part.kernel.elements for part in self._want.values()
-            ):
+            others = (part.kernel.elements for part in self._want.values())
+            if not elements.device(element) and any(element in each for each in others):
                 del actual.elements[element]  # another network still needs the same element
         if whole or new_hosts:
             self._firewall(view, wanted, actual)
@@ -216,7 +214,7 @@ class KernelCache:
         todo = diff(wanted, actual, deletions=deletions, gone=self._gone, in_bulk=not self.failed)
         return [op for op in todo if op not in self.failed] if self.failed else todo
 
-    def _firewall(self, view: View, wanted: objects.Kernel, actual: objects.Kernel) -> None:
+    def _firewall(self, view: View, wanted: Kernel, actual: Kernel) -> None:
         """Add the firewall's text and its network-independent elements to ``wanted`` and ``actual``.
 
         If the tables must be recreated, all elements are added.
@@ -231,8 +229,7 @@ class KernelCache:
             for part in self._want.values():
                 wanted.elements |= part.kernel.elements
             actual.elements = dict(self.have.elements)
-            return
-        if before != self._members:
+        elif before != self._members:
             wanted.elements.update(self._members)
             for element in before.keys() | self._members.keys():
                 if element in self.have.elements:
@@ -281,11 +278,8 @@ class KernelCache:
             for part in self._want.values():
                 kernels.subtract(self._unwanted, part.kernel)
             self._of_port = _by_port(self.have)
-            self.vanished = {
-                id_: at
-                for id_, at in self.vanished.items()
-                if op.new not in (names.veth(id_), names.container_device(id_))
-            }
+            back = [id_ for id_ in self.vanished if op.new in (names.veth(id_), names.container_device(id_))]
+            self.vanished = {id_: at for id_, at in self.vanished.items() if id_ not in back}
         if isinstance(op, ops.Delete):
             kernels.carry_out(self._unwanted, op)
         elif isinstance(op, ops.SetFirewall):
@@ -297,28 +291,23 @@ class KernelCache:
         Endpoints' devices are deleted often and one at a time, so they are handled without scanning all
         entries.
         """
-        for name in gone:
-            link = self.have.links.get(name)
-            if link is not None and link.kind not in objects.ATTACHED_KINDS:
-                kernels.drop_devices(self.have, gone)
-                kernels.drop_devices(self._unwanted, gone)
-                self._of_port = _by_port(self.have)
-                return
-        hosts = {
-            name
-            for name in gone
-            if name in self.have.links and not objects.made_by_attach(self.have.links[name])
-        }
+        links = [self.have.links[name] for name in gone if name in self.have.links]
+        if any(link.kind not in objects.ATTACHED_KINDS for link in links):
+            kernels.drop_devices(self.have, gone)
+            kernels.drop_devices(self._unwanted, gone)
+            self._of_port = _by_port(self.have)
+            return
         # Only the host's own devices (``hosts``) have addresses and routes in this namespace to remove.
-        for kernel in (self.have, self._unwanted) if hosts else ():
-            kernel.addrs = {addr: None for addr in kernel.addrs if addr.dev not in hosts}
-            kernel.routes = {route: None for route in kernel.routes if route.dev not in hosts}
-        for name in gone:
-            for kernel in (self.have, self._unwanted):
+        hosts = {link.name for link in links if not objects.made_by_attach(link)}
+        entries = [key for name in gone for key in self._of_port.pop(name, ())]
+        for kernel in (self.have, self._unwanted):
+            if hosts:
+                kernel.addrs = {addr: None for addr in kernel.addrs if addr.dev not in hosts}
+                kernel.routes = {route: None for route in kernel.routes if route.dev not in hosts}
+            for name in gone:
                 kernel.links.pop(name, None)
-                for key in self._of_port.get(name, ()):
-                    kernel.fdb.pop(key, None)
-            self._of_port.pop(name, None)
+            for key in entries:
+                kernel.fdb.pop(key, None)
 
     def networks(self) -> set[NetworkId]:
         """Return the networks that have desired state on this host."""
@@ -382,14 +371,14 @@ class KernelCache:
         view: View,
         network_id: NetworkId,
         endpoints: Iterable[EndpointId],
-        wanted: objects.Kernel,
-        touched: objects.Kernel,
+        wanted: Kernel,
+        touched: Kernel,
     ) -> bool:
         """Recompute the kernel objects of only these endpoints and services.
 
         Returns False, leaving ``wanted`` unchanged, if the whole network must be recomputed.
         """
-        part, rows = self._want.get(network_id), objects.Kernel()
+        part, rows = self._want.get(network_id), Kernel()
         if part is None and not any(_is_local(view, id_) for id_ in endpoints):
             return True  # the network is not programmed here, and remote endpoints do not change that
         if part is None or part.unknown or not (part.local or part.served):
@@ -430,22 +419,21 @@ class KernelCache:
         view: View,
         part: Part,
         endpoints: Mapping[EndpointId, Endpoint | None],
-        wanted: objects.Kernel,
-        touched: objects.Kernel,
+        wanted: Kernel,
+        touched: Kernel,
     ) -> bool:
         """Recompute the objects of local endpoints that were added, changed or removed (None).
 
         The network's own devices are also recomputed if they depend on these endpoints. Returns False if the
         change may affect more than that.
         """
-        if self.have.firewall != self._text or part.local.keys() <= {
-            e for e in endpoints if endpoints[e] is None
-        }:
+        removed = {id_ for id_, endpoint in endpoints.items() if endpoint is None}
+        if self.have.firewall != self._text or part.local.keys() <= removed:
             return False
-        network, before, after = view.networks[part.id], objects.Kernel(), objects.Kernel()
+        network, before, after = view.networks[part.id], Kernel(), Kernel()
         was = bool(part.own), bool(part.publishing)
         for id_, endpoint in endpoints.items():
-            kernels.join(before, part.ends.pop(id_, objects.Kernel()))
+            kernels.join(before, part.ends.pop(id_, Kernel()))
             if id_ in part.local:
                 remove_local(part, id_)
             if endpoint is not None:
@@ -495,12 +483,7 @@ class KernelCache:
             del self.failed[op]
 
     def _change_network(
-        self,
-        view: View,
-        network_id: NetworkId,
-        members: desired.Members,
-        wanted: objects.Kernel,
-        touched: objects.Kernel,
+        self, view: View, network_id: NetworkId, members: desired.Members, wanted: Kernel, touched: Kernel
     ) -> None:
         if network_id in self._want:
             kernels.join(touched, self._want[network_id].kernel)
@@ -509,7 +492,7 @@ class KernelCache:
         kernels.join(wanted, part.kernel)
         self._presume(view, part.kernel)
 
-    def _presume(self, view: View, share: objects.Kernel) -> None:
+    def _presume(self, view: View, share: Kernel) -> None:
         """Assume that local endpoints' devices exist, since an attach creates them before the record."""
         missing = {view.attachments[id_].host_if for id_ in self.vanished if id_ in view.attachments}
         for name, link in share.links.items():
@@ -518,7 +501,7 @@ class KernelCache:
                 unset = objects.Link(name, "veth", alias="", mtu=0, up=False)
                 self.have.links[name] = unset if link.kind == "veth" else link
 
-    def _replace(self, view: View, network_id: NetworkId, part: Part, found: objects.Kernel) -> None:
+    def _replace(self, view: View, network_id: NetworkId, part: Part, found: Kernel) -> None:
         """Replace a network's part, and note which objects may now be deleted immediately."""
         if part.unknown:
             _leave(part, found, view.cluster)
@@ -531,7 +514,7 @@ class KernelCache:
         kernels.subtract(self._gone, part.kernel)
         kernels.let_go(before.kernel)
 
-    def _note_vanished(self, view: View, whole: objects.Kernel, now: float) -> None:
+    def _note_vanished(self, view: View, whole: Kernel, now: float) -> None:
         missing = {
             id_
             for id_, attachment in view.attachments.items()
@@ -547,7 +530,7 @@ def _is_here(part: Part) -> bool:
     return bool(part.kernel.links or part.omitted)
 
 
-def _leave(part: Part, found: objects.Kernel, mark: str) -> None:
+def _leave(part: Part, found: Kernel, mark: str) -> None:
     """Make ``part`` preserve the existing kernel objects of a network about which too little is known.
 
     If the network's firewall elements were lost with the tables, its endpoints' elements are restored and the
@@ -560,7 +543,7 @@ def _leave(part: Part, found: objects.Kernel, mark: str) -> None:
     part.kernel.elements |= guards
 
 
-def _adapts(op: ops.Op, before: objects.Kernel) -> bool:
+def _adapts(op: ops.Op, before: Kernel) -> bool:
     """Return whether an op adapts to a change in another firewall, and so does not count as a repair."""
     return isinstance(op, ops.DelForwardAccepts) or (
         isinstance(op, ops.PutForwardAccepts)
@@ -577,7 +560,7 @@ def _is_local(view: View, id_: EndpointId) -> bool:
     return endpoint is not None and endpoint.host == view.me
 
 
-def _by_port(kernel: objects.Kernel) -> dict[str, set[objects.FdbKey]]:
+def _by_port(kernel: Kernel) -> dict[str, set[objects.FdbKey]]:
     by_port: dict[str, set[objects.FdbKey]] = {
         name: set() for name, link in kernel.links.items() if link.kind in objects.ATTACHED_KINDS
     }
@@ -587,7 +570,7 @@ def _by_port(kernel: objects.Kernel) -> dict[str, set[objects.FdbKey]]:
     return by_port
 
 
-def _locally_gone(before: objects.Kernel, after: objects.Kernel) -> objects.Kernel:
+def _locally_gone(before: Kernel, after: Kernel) -> Kernel:
     """Return the objects that ``after`` no longer has and that depended only on this host's own records.
 
     If the network has left this host, that is all of ``before``. Otherwise it is the devices, entries, routes
@@ -596,7 +579,7 @@ def _locally_gone(before: objects.Kernel, after: objects.Kernel) -> objects.Kern
     if not after.links:
         return msgspec.structs.replace(before, forward_chains={}, firewall="")
     gone = kernels.beyond(msgspec.structs.replace(before, fdb={}, neigh={}), after)
-    return objects.Kernel(
+    return Kernel(
         routes=gone.routes,
         addrs={addr: None for addr in gone.addrs if addr.dev.startswith(names.SHIM)},
         elements=gone.elements,

@@ -21,7 +21,7 @@ from meshd.plan.changes.ops import (
 )
 from meshd.plan.changes.stale_flows import PORT_ADDRESSES
 from meshd.plan.elements import device, key_fields, value_fields
-from meshd.plan.objects import ForwardState, Kernel
+from meshd.plan.objects import ForwardChain, ForwardState, Kernel
 
 _TABLES = tuple(field for field in Kernel.__struct_fields__ if field != "firewall")
 _tables = attrgetter(*_TABLES)
@@ -29,8 +29,7 @@ _tables = attrgetter(*_TABLES)
 
 def _kernel(tables: Iterable[dict[Any, Any]], firewall: str = "") -> Kernel:
     fields: dict[str, Any] = dict(zip(_TABLES, tables, strict=True))
-    fields["firewall"] = firewall
-    return Kernel(**fields)
+    return Kernel(**fields, firewall=firewall)
 
 
 def join(into: Kernel, more: Kernel) -> None:
@@ -62,12 +61,17 @@ def beyond(kernel: Kernel, wanted: Kernel) -> Kernel:
         ({key: value for key, value in table.items() if key not in keys} for table, keys in tables),
         "" if wanted.firewall else kernel.firewall,
     )
-    more.forward_chains = {
+    more.forward_chains = needless_accepts(kernel, wanted)
+    return more
+
+
+def needless_accepts(kernel: Kernel, wanted: Kernel) -> dict[ForwardChain, ForwardState]:
+    """Return the chains that have meshd's accept rules in ``kernel``, but should have none."""
+    return {
         chain: state
         for chain, state in kernel.forward_chains.items()
         if state.accepts and chain in wanted.forward_chains and not wanted.forward_chains[chain].accepts
     }
-    return more
 
 
 def size(kernel: Kernel) -> int:
@@ -78,12 +82,8 @@ def size(kernel: Kernel) -> int:
 
 def of_network(kernel: Kernel, mark: str, network_id: NetworkId) -> Kernel:
     """Return a network's devices, the objects on them, and the elements for its ports' addresses."""
-    found = Kernel()
-    found.links = {
-        name: link
-        for name, link in kernel.links.items()
-        if names.alias_network(link.alias, mark) == network_id
-    }
+    mine = (link for link in kernel.links.values() if names.alias_network(link.alias, mark) == network_id)
+    found = Kernel(links={link.name: link for link in mine})
     for kind in (*kinds.ON_DEVICES, kinds.ELEMENT):
         on = {key: value for key, value in kind.of(kernel).items() if kind.device(key) in found.links}
         setattr(found, kind.table, on)
@@ -153,8 +153,5 @@ def drop_devices(kernel: Kernel, gone: Set[str]) -> None:
         left = {key: value for key, value in kind.of(kernel).items() if key.dev not in gone}
         setattr(kernel, kind.table, left)
     if ports:
-        kernel.fdb = {
-            key: target
-            for key, target in kernel.fdb.items()
-            if not (key.where == "master" and key.dev in ports)
-        }
+        entries = kernel.fdb.items()
+        kernel.fdb = {key: to for key, to in entries if not (key.where == "master" and key.dev in ports)}

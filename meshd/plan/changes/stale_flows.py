@@ -63,11 +63,10 @@ def doubt(
         for of, value in puts.items()
         if of.set in EVERYWHERE or of.set in NAMED
     ]
-    given_up = {key_fields(of)[-1] for of in gone if of.set in PORT_ADDRESSES}
-    if not given_up:
-        return FlowChanges(tuple(published))
-    vips = {ip for ip in given_up if virtual(ip) in have}
-    return FlowChanges(tuple(published), frozenset(given_up - vips - _addresses(puts)))
+    given_up = _addresses(gone)
+    if given_up:
+        given_up -= {ip for ip in given_up if virtual(ip) in have} | _addresses(puts)
+    return FlowChanges(tuple(published), frozenset(given_up))
 
 
 def recreated(whole: Mapping[Element, bytes]) -> FlowChanges:
@@ -76,7 +75,7 @@ def recreated(whole: Mapping[Element, bytes]) -> FlowChanges:
     return doubt(whole, ())._replace(bare=frozenset(_addresses(whole) - routed))
 
 
-def _addresses(elements: Mapping[Element, bytes]) -> Set[bytes]:
+def _addresses(elements: Iterable[Element]) -> set[bytes]:
     return {key_fields(of)[-1] for of in elements if of.set in PORT_ADDRESSES}
 
 

@@ -50,7 +50,8 @@ def advice(seen: Forwarding, v4_networks: Iterable[str], v6_networks: Iterable[s
         ("IPv6", seen.v6, "net/ipv6/conf/all/forwarding=1", v6_networks),
     ):
         if not on and (names := sorted(networks)):
-            first = _keeping(seen) if family == "IPv6" else []
+            # Set accept_ra first, so that no default route is lost.
+            first = [_always(device) for device in seen.devices if family == "IPv6" and _learns(device)]
             more = f" and {len(names) - 1} more networks" if len(names) > 1 else ""
             summary = (
                 f"{family} is not forwarded on this host: endpoints of network {names[0]}{more} cannot "
@@ -72,11 +73,6 @@ def advice(seen: Forwarding, v4_networks: Iterable[str], v6_networks: Iterable[s
 def _learns(device: Device) -> bool:
     """Return whether an interface relies on router advertisements that it ignores when forwarding is on."""
     return device.accept_ra == ACCEPT_UNLESS_FORWARDING and (device.ra_route or device.autoconf)
-
-
-def _keeping(seen: Forwarding) -> list[str]:
-    """Return the sysctls to set before enabling forwarding, so that no default route is lost."""
-    return [_always(device) for device in seen.devices if _learns(device)]
 
 
 def _always(device: Device) -> str:

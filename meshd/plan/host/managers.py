@@ -37,9 +37,15 @@ class Owner(msgspec.Struct, frozen=True):
     watches: bool = False
 
 
+def _settings(text: str) -> dict[str, str]:
+    """Parse lines of the form KEY=VALUE."""
+    pairs = (line.partition("=") for line in text.splitlines())
+    return {key.strip(): value.strip() for key, _, value in pairs}
+
+
 def networkd(state: str) -> Owner | None:
     """Parse /run/systemd/netif/links/IFINDEX. Returns None if networkd does not manage the interface."""
-    said = dict(line.split("=", 1) for line in state.splitlines() if "=" in line)
+    said = _settings(state)
     file = said.get("NETWORK_FILE", "")
     if said.get("ADMIN_STATE") in ("configured", "configuring", "failed", "linger") and file:
         return by_networkd(file)
@@ -53,7 +59,7 @@ def by_networkd(file: str) -> Owner:
 
 def network_manager(state: str) -> Owner | None:
     """Parse /run/NetworkManager/devices/IFINDEX. Returns None if the interface has no active profile."""
-    said = dict(line.split("=", 1) for line in state.splitlines() if "=" in line)
+    said = _settings(state)
     if said.get("managed") == "true" and said.get("connection-uuid"):
         metric = said.get("route-metric-default-effective", "")
         return Owner(
@@ -95,18 +101,16 @@ def sources(text: str, folder: str, present: Iterable[str]) -> list[str]:
 
 def makes_bridge(netdev: str, bridge: str) -> bool:
     """Return whether a networkd .netdev file creates a bridge with this name."""
-    said = {
-        key.strip(): value.strip() for key, _, value in (line.partition("=") for line in netdev.splitlines())
-    }
+    said = _settings(netdev)
     return said.get("Kind") == "bridge" and said.get("Name") == bridge
 
 
 def told(owner: Owner, device: str) -> str:
     """Return a phrase that says which program manages an interface."""
-    where = (
-        f" ({'connection ' if owner.program == NETWORK_MANAGER else ''}{owner.file})" if owner.file else ""
+    where = f"connection {owner.file}" if owner.program == NETWORK_MANAGER else owner.file
+    return (
+        f"{owner.program} ({where}) manages {device}" if owner.file else f"{owner.program} manages {device}"
     )
-    return f"{owner.program}{where} manages {device}"
 
 
 def have_it_make(owner: Owner, bridge: str, card: str, mac: str) -> list[str]:

@@ -85,17 +85,13 @@ def faults(asked: ParentRequest) -> Iterator[tuple[str, str]]:
     """Yield each reason why the parent cannot carry the network, with a hint."""
     parent, mtu = asked.parent, asked.network.mtu
     if parent.missing:
-        yield (
-            "does not exist on this host",
-            "`ip link` lists this host's interfaces; --parent names the same interface on all hosts",
-        )
+        hint = "`ip link` lists this host's interfaces; --parent names the same interface on all hosts"
+        yield "does not exist on this host", hint
     if parent.loopback:
         yield "is the loopback device, which is not connected to a LAN", "specify a NIC with --parent"
     if not parent.ethernet:
-        yield (
-            "is not an Ethernet interface",
-            "specify an Ethernet NIC with --parent, or use an overlay network",
-        )
+        hint = "specify an Ethernet NIC with --parent, or use an overlay network"
+        yield "is not an Ethernet interface", hint
     if parent.master:
         what = f"is a port of {parent.master_kind or 'device'} {parent.master}"
         yield what, "use the bridge or bond itself as the parent"
@@ -110,10 +106,8 @@ def faults(asked: ParentRequest) -> Iterator[tuple[str, str]]:
         what = f"has an MTU of {parent.mtu} bytes, less than the network's {mtu}"
         yield what, "raise the parent's MTU, or create the network with a smaller --mtu"
     if elsewhere := _elsewhere(asked):
-        yield (
-            elsewhere,
-            "use the LAN's own subnet, or pass --opt check-subnet=no if the LAN carries both subnets",
-        )
+        hint = "use the LAN's own subnet, or pass --opt check-subnet=no if the LAN carries both subnets"
+        yield elsewhere, hint
 
 
 def check(asked: ParentRequest) -> None:
@@ -169,18 +163,11 @@ def missing_feature(kind: str) -> Unavailable:
 
 def check_carrier(carrier: Parent, network: str, wanted: str) -> None:
     """Raise Conflict if the VLAN sub-interface ``wanted`` cannot be created on ``carrier``."""
-    wrong = (
-        "does not exist on this host"
-        if carrier.missing
-        else "is the loopback device"
-        if carrier.loopback
-        else ""
-    )
-    if not wrong and not carrier.up:
-        wrong = "is down"
-    if wrong:
-        raise Conflict(
-            f"parent {wanted} of network {network} does not exist on this host and cannot be created: "
-            f"{carrier.name} {wrong}",
-            "see `ip link`",
-        )
+    if carrier.missing:
+        wrong = "does not exist on this host"
+    elif carrier.loopback or not carrier.up:
+        wrong = "is the loopback device" if carrier.loopback else "is down"
+    else:
+        return
+    what = f"parent {wanted} of network {network} does not exist on this host and cannot be created"
+    raise Conflict(f"{what}: {carrier.name} {wrong}", "see `ip link`")

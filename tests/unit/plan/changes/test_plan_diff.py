@@ -423,9 +423,9 @@ def without_missing_veths(want, have):
     )
 
 
-@settings(max_examples=150, deadline=None)
+@settings(max_examples=120, deadline=None)
 @given(kernels(right=True), kernels())
-def test_carried_out_the_difference_leaves_none(want, have):
+def test_the_ops_reach_the_desired_state_and_delete_only_if_allowed(want, have):
     want.forward_chains = {
         chain: ForwardState(state.shut, 2 * state.shut) for chain, state in have.forward_chains.items()
     }
@@ -435,14 +435,6 @@ def test_carried_out_the_difference_leaves_none(want, have):
     assert fake.state == reachable
     assert diff(want, fake.state, deletions=True) == []
 
-
-@settings(max_examples=100, deadline=None)
-@given(kernels(right=True), kernels())
-def test_without_deletions_all_that_is_wanted_is_there_and_nothing_else_was_touched(want, have):
-    want.forward_chains = {
-        chain: ForwardState(state.shut, 2 * state.shut) for chain, state in have.forward_chains.items()
-    }
-    reachable = without_missing_veths(want, have)
     fake = FakeKernel(copy.deepcopy(have))
     assert fake.apply(diff(want, have, deletions=False)) == []
     assert fake.state.nexthops == have.nexthops
