@@ -4,7 +4,6 @@ import heapq
 import io
 import itertools
 from collections.abc import Iterable, Iterator
-from functools import cache, partial
 
 import msgspec
 import trio
@@ -103,14 +102,15 @@ class EndpointView:
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
         self._layouts: dict[NetworkId, Layout] = {}  # filled on demand
-        self._host = cache(partial(_describe_host, cluster))
-        self._network = cache(partial(_describe_network, cluster))
+        self._networks: dict[NetworkId, tuple[str, str]] = {}  # name, id
+        # Cache of each host's name, its id as text, and the reason why its endpoints are stale, if any.
+        self._hosts: dict[HostId, tuple[str, str, str]] = {}
         self._orphans = cluster.reconciler.orphans()
 
     def show(self, endpoint_id: EndpointId, endpoint: Endpoint) -> EndpointShape:
         """Describe one endpoint."""
-        host, host_id, failed = self._host(endpoint.host)
-        network, network_id = self._network(endpoint.network)
+        host, host_id, failed = self._hosts.get(endpoint.host) or self._host(endpoint.host)
+        network, network_id = self._networks.get(endpoint.network) or self._network(endpoint.network)
         why = self._orphans.get(endpoint_id, failed)
         attachment = self._cluster.attachments.get(endpoint_id)
         runtime, runtime_id = ("", "") if attachment is None else _runtime(attachment)
@@ -138,13 +138,25 @@ class EndpointView:
 
     def order(self, endpoint_id: EndpointId, endpoint: Endpoint) -> bytes:
         """Return the sort key (network, name, id), as bytes because they compare faster than tuples."""
-        network, _ = self._network(endpoint.network)
+        network, _ = self._networks.get(endpoint.network) or self._network(endpoint.network)
         return f"{network}\0{endpoint.name}\0".encode() + endpoint_id
 
     def attached(self, found: Attached) -> AttachedShape:
         """Describe a local endpoint, with instructions for configuring its interface."""
         shown = msgspec.structs.asdict(self.show(found.id, found.endpoint))
         return AttachedShape(**shown, plumb=self._plumb(found))
+
+    def _host(self, host: HostId) -> tuple[str, str, str]:
+        member = self._cluster.members.get(host)
+        failed = member is not None and member.state == State.FAILED
+        why = "its host is failed" if failed else ""
+        found = self._hosts[host] = self._cluster.bare_name(host), text_id(host), why
+        return found
+
+    def _network(self, network: NetworkId) -> tuple[str, str]:
+        id_ = text_id(network)
+        found = self._networks[network] = self._cluster.networks.shown(network) or id_, id_
+        return found
 
     def _ips(self, endpoint: Endpoint) -> list[str]:
         """Return the addresses with their prefix lengths, or as /32 and /128 if the network is unknown."""
@@ -188,18 +200,6 @@ class EndpointView:
                 yield from ways(
                     network, endpoint, gateways, self._cluster.part(Resolver).redirected, shared=shared
                 )
-
-
-def _describe_host(cluster: Cluster, host: HostId) -> tuple[str, str, str]:
-    """Return a host's name, its id as text, and the reason why its endpoints are stale, if any."""
-    member = cluster.members.get(host)
-    failed = member is not None and member.state == State.FAILED
-    return cluster.bare_name(host), text_id(host), "its host is failed" if failed else ""
-
-
-def _describe_network(cluster: Cluster, network: NetworkId) -> tuple[str, str]:
-    """Return a network's name and its id as text."""
-    return cluster.networks.shown(network) or text_id(network), text_id(network)
 
 
 def _runtime(attachment: Attachment) -> tuple[str, str]:
