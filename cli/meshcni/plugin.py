@@ -3,9 +3,9 @@
 # container's namespace, which the daemon never enters. The daemon (meshd/cni/operations.py) validates the
 # request, packs every netlink message and produces the output.
 #
-# The plugin runs once for each ADD and DEL, and Python's start-up dominates its run time: 7 ms as it is, or
-# 20 ms with socket and json. So it imports only modules written in C, and none from a path that other users
-# could write to (-I -S).
+# The plugin starts anew for each ADD and DEL, so start-up dominates its run time: 7 ms, or 20 ms if it
+# imported socket and json. So it imports only modules written in C. The flags -I -S keep Python from
+# importing from paths that other users could write to.
 """The CNI executable; ``main`` runs it."""
 
 import _json  # json's C module, which imports in a tenth of the time
@@ -25,7 +25,7 @@ SOCKET = "/run/meshd/cni.sock"
 __version__ = "0.1.0"  # must equal meshctl.__version__, which this script cannot import
 VERSIONS = ("0.1.0", "0.2.0", "0.3.0", "0.3.1", "0.4.0", "1.0.0", "1.1.0")
 PROTOCOL = b"1"  # version of the record format in meshd/cni/records.py
-INPUT_MAX_BYTES = 4 << 20  # room for the largest request, a GC, which takes 2 MB for 10,000 containers
+INPUT_MAX_BYTES = 4 << 20  # the largest request is CNI's GC, which takes 2 MB for 10,000 containers
 ANSWER_S = 60.0
 LONG_BYTES = (sys.maxsize.bit_length() + 1) // 8  # size of a C long; a struct timeval is two of them
 START, LOOK = "start it: systemctl start meshd", "look for an error in: journalctl -u meshd -n 20"
@@ -48,7 +48,7 @@ class Fail(Exception):
 
 
 class Silent(Fail):
-    """The daemon did not answer. If ``asked`` is true, it may still have carried out the request."""
+    """The daemon did not answer. ``asked`` is true if it may have received and carried out the request."""
 
     def __init__(self, msg: str, details: str, asked: bool) -> None:
         super().__init__(AGAIN, msg, details)
@@ -66,7 +66,7 @@ class Reading:
 def main() -> int:
     """Run the operation in CNI_COMMAND and return the exit status."""
     if not any(name in posix.environ for name in (b"CNI_COMMAND", b"CNI_CONTAINERID")):
-        # Print a banner, as the reference plugins do. Nomad reads the first version number in it.
+        # No operation was requested: print a banner, like CNI's reference plugins. Nomad reads its version.
         tell(
             f"CNI meshd plugin v{__version__}\n"
             f"CNI protocol versions supported: {', '.join(VERSIONS)}".encode()
@@ -114,7 +114,7 @@ def read_input() -> bytes:
 
 
 def utf8(raw: bytes) -> bytes:
-    """Convert text to UTF-8 without a byte order mark, which files saved on Windows have."""
+    """Convert UTF-16 to UTF-8, and remove the byte order mark that Windows editors add."""
     if raw[:2] in (b"\xff\xfe", b"\xfe\xff"):
         raw = raw.decode("utf-16", "replace").encode()
     return raw[3:] if raw[:3] == b"\xef\xbb\xbf" else raw
@@ -128,7 +128,7 @@ def parse(raw: bytes) -> "dict[str, Any]":
         if end == len(text) and type(found) is dict:
             return found
     except (ValueError, StopIteration, RecursionError, SystemError):
-        pass  # the scanner raises SystemError because json's own exception class is not loaded
+        pass  # _json reports bad syntax as SystemError while json.JSONDecodeError is not imported
     what = "the network configuration on standard input is not a JSON object"
     raise Fail(DECODING, what, mistake(raw) if raw else "it is empty")
 
@@ -172,7 +172,7 @@ def version(config: "dict[str, Any]", _raw: bytes) -> bytes:
 def add(config: "dict[str, Any]", raw: bytes) -> bytes:
     """Attach the container and configure its interface.
 
-    If an earlier interface is still being removed from the namespace, wait for that first.
+    If the namespace's previous interface is still being deleted, the daemon has us repeat the request.
     """
     path = socket_of(config)
     here = netlink()
@@ -202,11 +202,11 @@ def add(config: "dict[str, Any]", raw: bytes) -> bytes:
 
 
 def own_sockets(asked: bytes) -> bytes:
-    """Return those sockets in ``asked`` (comma-separated inodes) that reserve this container's ports.
+    """Return which of the sockets ``asked`` (comma-separated inodes) podman holds for this container.
 
-    podman keeps such sockets open in conmon, which has the container's id among its arguments. Since podman
-    5.3, they start out in the podman process that runs this plugin. Other ancestors of the plugin are
-    ignored, because sshd and systemd hold ports of their own.
+    podman reserves a container's published ports by binding sockets to them. Its monitor process, conmon,
+    holds these sockets and has the container's id among its arguments. Since podman 5.3, the podman process
+    that runs this plugin holds them first. Other ancestors, such as sshd, hold unrelated ports.
     """
     container, callers = posix.environ.get(b"CNI_CONTAINERID", b""), podman_ancestors()
     found: set[bytes] = set()
@@ -217,9 +217,9 @@ def own_sockets(asked: bytes) -> bytes:
 
 
 def podman_ancestors() -> set[bytes]:
-    """Return the ids of this process's ancestors that are podman."""
+    """Return the pids of the podman processes among this process's ancestors."""
     found, process = set(), b"self"
-    # The format is "PID (NAME) STATE PARENT ...". The loop ends at pid 0, the parent of init.
+    # /proc/PID/stat reads "PID (NAME) STATE PARENT ...". The loop ends at pid 0, the parent of init.
     while stat := read_proc(process, b"stat"):
         name, _, fields = stat.rpartition(b")")
         if b"podman" in name:
@@ -265,8 +265,8 @@ def plumb(
     """
     index = 0
     for tag, value in wanted:
-        # The tag selects the action: send the message on the host (h), in the container (i), or in the
-        # container while ignoring errors (t); enable IPv6 (d); make the kernel announce addresses (g).
+        # Tags: h sends the message on the host, i sends it in the container, and t is like i but ignores
+        # errors. d enables IPv6, and g makes the kernel announce the addresses (gratuitous ARP and NA).
         if tag not in b"hitdg":
             continue
         words, message = step(value, namespace, index)
@@ -285,10 +285,10 @@ def plumb(
 
 
 def check(config: "dict[str, Any]", raw: bytes) -> bytes:
-    """Handle CHECK: ask the daemon to compare the namespace with its records.
+    """Handle CHECK: ask the daemon whether the container's interface matches the endpoint's record.
 
-    If the daemon is down or starting, compare the namespace with the runtime's prevResult instead of
-    failing: the container's traffic still flows, and Nomad destroys a namespace whose CHECK fails.
+    If the daemon is down or starting, compare the interface with the result of its ADD (prevResult). Failing
+    would make Nomad destroy the namespace, although the container's traffic still flows.
     """
     path = socket_of(config)
     _, inside, cookie = enter()
@@ -308,7 +308,7 @@ def check(config: "dict[str, Any]", raw: bytes) -> bytes:
 
 
 def differences(result: "dict[str, Any]", seen: dict[bytes, bytes]) -> list[str]:
-    """List the differences between the namespace and the result of its ADD.
+    """List how the namespace's contents (``seen``, from ``look``) differ from the ``result`` of its ADD.
 
     A malformed result raises a built-in exception such as KeyError.
     """
@@ -340,7 +340,7 @@ def differences(result: "dict[str, Any]", seen: dict[bytes, bytes]) -> list[str]
 
 
 def packed_ip(text: str) -> bytes:
-    """Pack an address of either family; b"" for none."""
+    """Convert an IPv4 or IPv6 address to bytes, which are empty if ``text`` is empty."""
     return _socket.inet_pton(_socket.AF_INET6 if ":" in text else _socket.AF_INET, text) if text else b""
 
 
@@ -358,7 +358,7 @@ def delete(config: "dict[str, Any]", raw: bytes) -> bytes:
 
 
 def look_if_there() -> "list[Record]":
-    """Return the namespace's cookie and contents, or [] if it no longer exists or CNI_NETNS is unset."""
+    """Return the container's namespace cookie and the output of ``look``, or [] if it cannot be entered."""
     try:
         _, inside, cookie = enter()
         return [(b"K", cookie), *look(inside)]
@@ -372,7 +372,7 @@ def gc(config: "dict[str, Any]", raw: bytes) -> bytes:
 
 
 def ready(config: "dict[str, Any]", raw: bytes) -> bytes:
-    """Ask whether an ADD could succeed."""
+    """Handle STATUS: ask the daemon whether an ADD could succeed now."""
     try:
         return output_of(ask(socket_of(config), request(raw)))
     except Silent as error:
@@ -394,7 +394,7 @@ def undo(path: str, raw: bytes) -> None:
 def queue(path: str, body: bytes) -> None:
     """Write a request to the queue directory, for the daemon to process later.
 
-    Root writes into a directory that the daemon's user owns, so it must not follow symlinks.
+    The plugin runs as root, but the daemon's user owns the directory. So symlinks must not be followed.
     """
     import time
 
@@ -422,7 +422,7 @@ def queue(path: str, body: bytes) -> None:
 
 # --- the daemon ---------------------------------------------------------------------------------------------
 def socket_of(config: "dict[str, Any]") -> str:
-    """Return the daemon's socket. Raises Fail."""
+    """Return the path of the daemon's socket. Raises Fail."""
     path = config.get("socket", SOCKET)
     if type(path) is not str or path[:1] != "/" or "\0" in path:
         raise Fail(7, f"socket: {path!r} is not an absolute path", f"omit it to use {SOCKET}")
@@ -430,7 +430,7 @@ def socket_of(config: "dict[str, Any]") -> str:
 
 
 def request(raw: bytes, command: bytes = b"") -> "list[Record]":
-    """Return the parts of every request: the protocol version, CNI variables and configuration."""
+    """Return the fields that every request has: the protocol version, CNI variables and configuration."""
     variables = {k: v for k, v in posix.environ.items() if k[:4] == b"CNI_" and k != b"CNI_PATH"}
     if command:
         variables[b"CNI_COMMAND"] = command
@@ -438,18 +438,18 @@ def request(raw: bytes, command: bytes = b"") -> "list[Record]":
 
 
 def pack(records: "list[Record]") -> bytes:
-    """Serialise records, each as a one-byte tag, a four-byte big-endian length and the value."""
+    """Serialise (tag, value) pairs, each as a one-byte tag, a four-byte big-endian length and the value."""
     return b"".join(tag + len(value).to_bytes(4, "big") + value for tag, value in records)
 
 
 def ask(path: str, records: "list[Record]") -> "list[Record]":
-    """Send a request and return the answer's records. Raises Silent."""
+    """Send a request to the daemon, and return the response's (tag, value) pairs. Raises Silent."""
     body = pack(records)
     sock = _socket.socket(_socket.AF_UNIX, _socket.SOCK_STREAM | _socket.SOCK_CLOEXEC)
     sent = False
     try:
-        # If the listen backlog is full, connect() waits under SO_SNDTIMEO. Under a Python timeout it would
-        # fail immediately.
+        # Use SO_SNDTIMEO so that connect() waits if the daemon's listen backlog is full. With settimeout(),
+        # it would fail immediately.
         wait = number(int(ANSWER_S), LONG_BYTES) + bytes(LONG_BYTES)
         sock.setsockopt(_socket.SOL_SOCKET, _socket.SO_SNDTIMEO, wait)
         sock.connect(path)
@@ -482,7 +482,7 @@ def ask(path: str, records: "list[Record]") -> "list[Record]":
 
 
 def unpack(body: bytes) -> "list[Record]":
-    """Split a body into records. A complete response ends with a "." record."""
+    """Split a response body into (tag, value) pairs. A complete response ends with the tag "." (a dot)."""
     found = []
     while len(body) >= 5:
         end = 5 + int.from_bytes(body[1:5], "big")
@@ -506,9 +506,9 @@ def output_of(records: "list[Record]") -> bytes:
 
 # --- the namespace ------------------------------------------------------------------------------------------
 def enter() -> tuple[int, _socket.socket, bytes]:
-    """Enter the container's namespace permanently. Raises Fail.
+    """Enter the container's network namespace, and stay in it. Raises Fail.
 
-    Returns the namespace's descriptor, a netlink socket inside it, and its cookie.
+    Returns the namespace's descriptor, a netlink socket inside it, and its cookie (the kernel's id for it).
     """
     path = posix.environ.get(b"CNI_NETNS", b"")
     if not path:
@@ -536,7 +536,7 @@ def enter() -> tuple[int, _socket.socket, bytes]:
 
 
 def setns(namespace: int, shown: str) -> None:
-    """Enter a network namespace. Before Python 3.12, which has setns, call libc directly."""
+    """Enter a network namespace. Python before 3.12 has no os.setns, so libc is called directly there."""
     if hasattr(posix, "setns"):
         posix.setns(namespace, CLONE_NEWNET)
         return
@@ -570,7 +570,7 @@ def message(kind: int, flags: int, body: bytes) -> bytes:
 
 
 def look(there: _socket.socket) -> "Iterator[Record]":
-    """Yield the raw netlink replies for the interface (empty if missing), the addresses and the routes."""
+    """Yield raw netlink replies: the interface CNI_IFNAME (empty if missing), all addresses, all routes."""
     yield b"L", link(there, posix.environ.get(b"CNI_IFNAME", b""))
     yield b"A", dump(there, RTM_GETADDR, 8)
     yield b"R", dump(there, RTM_GETROUTE, 12)
@@ -614,7 +614,7 @@ def entries(reply: bytes, head_bytes: int) -> "Iterator[tuple[bytes, dict[int, b
 
 
 def step(record: bytes, namespace: int, index: int) -> tuple[str, bytes]:
-    """Fill the ifindex and namespace into a message from the daemon. Return its description and bytes."""
+    """Insert the ifindex and namespace fd into a daemon's netlink message. Return (description, message)."""
     words_end = 6 + int.from_bytes(record[4:6], "big")
     words, packed = record[6:words_end].decode(), record[words_end:]
     for place, value in ((record[:2], index), (record[2:4], namespace)):
@@ -633,7 +633,7 @@ def set_sysctl(ifname: bytes, family: bytes, setting: bytes, value: bytes) -> No
 
 
 def say(sock: _socket.socket, packed: bytes) -> int:
-    """Send a message; return the ifindex in the answer, or 0. Raises OSError."""
+    """Send a netlink message, and return the ifindex in the reply, or 0 if it has none. Raises OSError."""
     sock.send(packed)
     answer = sock.recv(1 << 16)
     if int.from_bytes(answer[4:6], sys.byteorder) != 2:

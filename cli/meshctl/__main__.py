@@ -14,9 +14,9 @@ from meshctl.errors import EXIT_INTERRUPTED
 def main() -> None:
     """Run meshctl on sys.argv and exit."""
     previous = signal.getsignal(signal.SIGINT)
-    if previous is signal.default_int_handler:  # otherwise our parent wants SIGINT ignored
+    if previous is signal.default_int_handler:  # SIGINT stays ignored if we inherited it that way
         signal.signal(signal.SIGINT, lambda *_: os._exit(EXIT_INTERRUPTED))
-    # http.client works without ssl, whose import would take a tenth of a command's run time.
+    # Keep http.client from importing ssl. It is not needed, and would take a tenth of a command's run time.
     sys.modules["ssl"] = None  # type: ignore[assignment]
     from meshctl.main import main as command
 

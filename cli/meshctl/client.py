@@ -1,7 +1,7 @@
 """An HTTP/1.1 client for the daemon's Unix socket. It knows nothing about specific routes.
 
-http.client costs about 15 ms of a command's 90 ms budget. Our own parser would save that time, but would be
-less well tested.
+Using http.client takes about 15 ms of the 90 ms that a command may take. Our own HTTP parser would save that
+time, but would be less well tested.
 """
 
 import errno
@@ -21,14 +21,14 @@ from meshctl.progress import progress
 
 ANSWER_S = 30.0  # response timeout; much longer than the daemon's own timeouts for peers and disk
 EVENT_MAX_BYTES = 1024 * 1024  # limit for one line of a stream; the daemon never exceeds it
-# Responses above this size are parsed with msgspec. It is twice as fast as json, which repays its import.
+# Larger responses are parsed with msgspec. It is twice as fast as json, which makes up for its import time.
 LONG_BYTES = 4 * 1024 * 1024
 TIMEVAL = struct.Struct("@ll")
 UCRED = struct.Struct("@iII")  # pid, uid, gid: linux/socket.h
 ERRORS: dict[int, type[Failed]] = {404: NotFound, 503: NotReady}  # by HTTP status; others are plain Failed
 
-# If this file is missing, errors suggest init or join, because `systemctl start meshd` would report success
-# without starting the daemon.
+# If this file is missing, connection errors suggest `meshctl init` or `join`. They do not suggest `systemctl
+# start meshd`, which would report success without starting the daemon.
 CONFIG = "/etc/meshd/meshd.toml"
 OTHER_SOCKET = "to use another socket, set --socket or MESHD_SOCKET"
 NO_CONFIG = (
@@ -53,8 +53,8 @@ class _UnixConnection(http.client.HTTPConnection):
 
     def connect(self) -> None:
         self.sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
-        # If the listen backlog is full, connect() waits under SO_SNDTIMEO. Under a Python timeout it would
-        # fail immediately.
+        # Use SO_SNDTIMEO so that connect() waits if the daemon's listen backlog is full. With settimeout(),
+        # it would fail immediately.
         self.sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDTIMEO, TIMEVAL.pack(int(ANSWER_S), 0))
         self.sock.connect(self.path)
 
@@ -73,7 +73,7 @@ class Client:
     def records(
         self, *segments: str, keys: Sequence[str] = (), **query: str | int | None
     ) -> list[dict[str, Any]]:
-        """GET a list of records. Of a large response, decode only ``keys``, which halves the time."""
+        """GET a list of objects. Large responses keep only the fields ``keys``, which halves the time."""
         found: list[dict[str, Any]] = self._document(self._exchange("GET", target(segments, query))[1], keys)
         return found
 
@@ -109,7 +109,7 @@ class Client:
     def shares_pids(self) -> bool:
         """Return whether the daemon is in our PID namespace, so that a pid means the same to both.
 
-        Under socket activation, this checks the service manager that created the socket. Raises Unreachable.
+        If systemd created the socket, systemd's PID namespace is compared instead. Raises Unreachable.
         """
         with closing(self._connected()) as connection:
             credentials = connection.sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, UCRED.size)
@@ -140,7 +140,7 @@ class Client:
             headers["Content-Type"] = "application/json"
         with closing(self._connected()) as connection:
             try:
-                # If the daemon has closed the connection, it may have sent an error response first.
+                # Read the response anyway: the daemon may have sent an error before it closed its end.
                 with suppress(BrokenPipeError):
                     connection.request(method, path, payload, headers)
                 yield connection
@@ -174,7 +174,7 @@ class Client:
         """Build the error for a connection that failed before the response was complete."""
         unsure = "the request may still have taken effect: check before you try again"
         hint = "" if method == "GET" else unsure
-        # systemd keeps the socket open, so this timeout also occurs if the daemon cannot start.
+        # A timeout can also mean that the daemon cannot start, because systemd listens on its behalf.
         if isinstance(error, TimeoutError):
             what = f"meshd at {self.path} did not answer within {self._timeout_s:.0f} s"
             return Unreachable(what, f"{LOOK}\n{hint}".rstrip())
@@ -204,7 +204,7 @@ def _mode(path: str) -> int | None:
 
 
 def target(segments: tuple[str, ...], query: Mapping[str, str | int | None]) -> str:
-    """Build the request target. Segments are quoted, so that a name cannot select a different route."""
+    """Build the URL's path and query. Segments are percent-encoded, so a "/" in a name stays in the name."""
     path = "/v1/" + "/".join(quote(segment, safe="") for segment in segments)
     asked = urlencode({name: value for name, value in query.items() if value is not None})
     return f"{path}?{asked}" if asked else path

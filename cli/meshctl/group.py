@@ -21,11 +21,11 @@ SAME = {"list": "ls", "ls": "list", "delete": "rm", "remove": "rm"}
 class Group(click.Group):
     """A click group that suggests the closest command for a typo, and shows its help if run without one.
 
-    ``roots`` maps aliases within this group to commands of the root group.
+    ``roots`` makes subcommands aliases of top-level commands: `network connect` runs `attach`.
     """
 
     def __init__(self, *args: Any, roots: Mapping[str, str] | None = None, **kwargs: Any) -> None:
-        # parse_args shows the help instead, because click's exit status for it varies between versions.
+        # Our parse_args shows the help instead, because click's exit status in this case varies by version.
         kwargs["no_args_is_help"] = False
         super().__init__(*args, **kwargs)
         self.roots = roots or {}
@@ -106,7 +106,7 @@ def together(*parameters: Callable[[Any], Any]) -> Callable[[F], F]:
 
 
 def accept_output(command: click.Command) -> click.Command:
-    """Add ``-o`` and ``--json`` to a command or to all commands of a group, unless they have them."""
+    """Add the options ``-o`` and ``--json`` to a command and its subcommands, where they are missing."""
     if isinstance(command, click.Group):
         for inner in command.commands.values():
             accept_output(inner)

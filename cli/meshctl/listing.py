@@ -185,7 +185,7 @@ class Listing:
         return lambda records: sorted(records, key=key, reverse=name.startswith("-"))
 
     def template(self, text: str) -> Callable[[Iterable[Record]], list[str]]:
-        """Return a function that formats records with a simple Docker-style template. Raises WrongUsage."""
+        """Return a function that applies a --format template, such as {{.Name}}. Raises WrongUsage."""
         as_table = text.startswith("table ")
         text = text.removeprefix("table ").replace(r"\t", "\t").replace(r"\n", "\n")
         literal, names = FIELD.split(text)[::2], FIELD.findall(text)

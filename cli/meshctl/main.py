@@ -14,7 +14,7 @@ from meshctl.group import JSON_HELP, LazyGroup
 from meshctl.output import FORMATS, Format, Invocation
 
 DEFAULT_SOCKET = "/run/meshd/api.sock"
-# Allocations before the first garbage collection. High enough to read 100,000 endpoints without one.
+# Python's garbage collector runs after this many allocations. Listing 100,000 endpoints stays below that.
 GC_THRESHOLD = 1_000_000
 
 COMMANDS: dict[str, tuple[str, str]] = {

@@ -32,7 +32,7 @@ class Invocation:
         return Client(self.socket)
 
     def emit(self, document: Any, lines: Callable[[], Iterable[str]]) -> None:
-        """Print ``document`` as JSON, or ``lines()`` with control characters escaped; see ``write``."""
+        """With -o json, print ``document``. Otherwise print ``lines()``, with control characters escaped."""
         if self.output == "json":
             text = json.dumps(document)
         else:

@@ -20,7 +20,7 @@ PUBLISH = re.compile(
     r"((\[[0-9a-fA-F:.]+\]|[0-9.]+):)?[0-9]{1,5}(-[0-9]{1,5})?:[0-9]{1,5}(-[0-9]{1,5})?(/(?i:tcp|udp|sctp))?"
 )
 LENGTH_OF_TIME = re.compile(r"([0-9]{1,6}(?:\.[0-9]{1,3})?)([smh]?)")
-NEEDS_NO_QUOTES = re.compile(r"[\w.@-]+")  # only such names are completed, since shells insert them unquoted
+NEEDS_NO_QUOTES = re.compile(r"[\w.@-]+")  # shell completion offers only such names, as it cannot quote
 UNITS_S = {"s": 1, "m": 60, "h": 3600}
 ON_THE_LAN = ("macvlan", "ipvlan")
 DRIVERS = ("overlay", "bridge", *ON_THE_LAN)
@@ -79,9 +79,9 @@ class Folder(click.Path):
 
 
 def once(hint: str) -> Callable[[click.Context, click.Parameter, tuple[str, ...]], str | None]:
-    """Return a callback that refuses repeats of a ``multiple`` option, and passes on its only value.
+    """Return a click callback that rejects an option given more than once, and otherwise returns its value.
 
-    With an ordinary option, click would silently keep the last value.
+    Declare the option with ``multiple=True``, or click would silently keep only the last value.
     """
 
     def only_value(_ctx: click.Context, option: click.Parameter, values: tuple[str, ...]) -> str | None:

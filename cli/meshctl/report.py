@@ -22,7 +22,7 @@ TYPOGRAPHIC = re.compile(r"[\u00a0\u00ad\u2000-\u201f\u2060\u2212\ufeff\uff01-\u
 def report(error: BaseException) -> int:
     """Print ``error`` to standard error and return the exit status. Re-raises unexpected exceptions."""
     match error:
-        # Only click raises SystemExit(1), when it writes help to a closed pipe.
+        # SystemExit(1) can only come from click, which raises it if it writes help to a closed pipe.
         case ReaderGone() | SystemExit(code=1):
             return EXIT_READER_GONE
         case click.Abort() | KeyboardInterrupt():
@@ -64,7 +64,7 @@ def note(what: str) -> None:
 
 
 def created(response: tuple[int, Any], existed: str) -> Any:
-    """Return the document of a POST. Print the note ``existed`` if it created nothing (status 200)."""
+    """Return a POST's response body. If the object already existed (status 200), print ``existed``."""
     status, document = response
     if status == 200:
         note(existed)

@@ -110,10 +110,7 @@ def _first(cell: object) -> object:
 
 
 def _share(widths: Sequence[int], room: int) -> int:
-    """Return the largest width limit under which the columns together fit in ``room``.
-
-    Columns that are narrower than the limit keep their width.
-    """
+    """Return the largest per-column width limit that makes the columns fit in ``room`` characters."""
     left = len(widths)
     for each in sorted(widths):
         if each * left > room:

@@ -14,7 +14,7 @@ def shows(stream: TextIO | None) -> bool:
 
 
 def interactive() -> bool:
-    """Return whether a person can answer a question: nothing is redirected or in the background."""
+    """Return whether we can prompt the user: no stream is redirected, and we are not a background job."""
     return all(map(shows, (sys.stdin, sys.stdout, sys.stderr))) and _in_foreground(sys.stdin.fileno())
 
 

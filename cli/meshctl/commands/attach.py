@@ -31,7 +31,7 @@ ENDPOINT_ID = re.compile(r"[0-9a-fA-F]{4,32}")  # a full id or a prefix
 
 
 def _labels(_ctx: click.Context, _param: click.Parameter, given: Sequence[tuple[str, str]]) -> Any:
-    """Return the labels as a dict. If empty, return None to omit the field, which older daemons lack."""
+    """Return the labels as a dict. With no labels, return None: older daemons do not know the field."""
     labels: dict[str, str] = {}
     for key, value in given:
         if labels.setdefault(key, value) != value:
@@ -158,15 +158,15 @@ def attach_to(client: Client, namespace: Namespace, network: str, wanted: dict[s
     On failure or on a terminating signal, a newly created endpoint is removed again.
     """
     body = {"network": network, **{key: value for key, value in wanted.items() if value is not None}}
-    # Lock the namespace, or concurrent attaches would choose the same interface name and route metric, and
-    # see each other's unfinished interfaces. The CNI plugin takes the same lock. Closing the fd releases it.
+    # Without this lock, concurrent attaches would choose the same interface name and route metric, and see
+    # each other's unfinished interfaces. The CNI plugin takes the same lock. Closing the fd releases it.
     fcntl.flock(namespace.fd, fcntl.LOCK_EX)
     if "ifname" not in body:
         body["ifname"] = _default_ifname(client, namespace, network)
     status = 0
     with signals_raised() as interrupts:
         try:
-            # If a signal made us miss the response, we would not know which endpoint to remove.
+            # Defer signals until the response arrives: a rollback needs the endpoint's id from it.
             with interrupts.deferred():
                 status, made = _ask(client, namespace, body)
             configure(client, made, namespace)
@@ -182,7 +182,7 @@ def attach_to(client: Client, namespace: Namespace, network: str, wanted: dict[s
 def _default_ifname(client: Client, namespace: Namespace, network: str) -> str:
     """Choose the interface name: eth0 if it is free, otherwise the next free ethN.
 
-    If an ethN is already on ``network``, it is reused, so that repeating an attach changes nothing.
+    If the namespace already has an ethN on ``network``, return that name, so a repeat changes nothing.
     """
     taken = {name for _, name in namespace.run(socket.if_nameindex)}
     if "eth0" in taken:
@@ -195,8 +195,8 @@ def _default_ifname(client: Client, namespace: Namespace, network: str) -> str:
 def _ask(client: Client, namespace: Namespace, body: dict[str, Any]) -> tuple[int, dict[str, Any]]:
     """Send the attach request from a thread inside the namespace.
 
-    The daemon then creates the container's interface directly in that thread's namespace. Moving it there
-    afterwards takes the kernel 8-15 ms, and is only needed if the daemon is in another PID namespace.
+    Given that thread's id, the daemon creates the interface directly in the namespace, which saves a move of
+    8-15 ms. A daemon in another PID namespace cannot use the id, so the interface is then moved afterwards.
     """
 
     def ask() -> tuple[int, dict[str, Any]]:
@@ -211,7 +211,7 @@ def _ask(client: Client, namespace: Namespace, body: dict[str, Any]) -> tuple[in
 def _wait_until_reached(client: Client, endpoint: str) -> None:
     """Wait until the other hosts have programmed the endpoint, so that its first packet is not lost.
 
-    The daemon limits the wait, and errors are ignored.
+    The daemon applies its own timeout. Errors are ignored.
     """
     with contextlib.suppress(CommandError):
         if away := client.get("endpoints", "reached", endpoint).get("away"):

@@ -12,7 +12,7 @@ from meshctl.output import Invocation
 from meshctl.table import measure, pairs, table
 
 NOTES = ("self", "degraded", "restarting", "draining")
-DRIFT = ("missing", "stale")  # findings that make ``diff`` fail; foreign objects are only listed
+DRIFT = ("missing", "stale")  # the kinds of difference that make `meshctl diff` fail; "foreign" does not
 
 
 def _address(member: Record) -> str | None:

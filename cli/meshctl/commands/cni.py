@@ -64,7 +64,7 @@ def install(invocation: Invocation, directory: Path, network: str | None, conf_d
             raise click.UsageError("--conf-dir needs --network")
         install_plugin(invocation, build(source()), directory)
         return
-    # Imported late, so that the netavark plugin, which loads this module for each container, starts faster.
+    # Imported late for speed: the netavark plugin loads this module for each container and never gets here.
     from meshctl.setup import cniconfig
 
     for_pods = cniconfig.is_pod_network(invocation.socket, network)

@@ -17,6 +17,6 @@ def completion(ctx: click.Context, shell: str) -> None:
     package installs the scripts for bash, zsh and fish system-wide.
     """
     kind = SHELLS[shell](ctx.find_root().command, {}, "meshctl", VARIABLE)
-    # Avoid kind.source(), which runs bash to check its version.
+    # Fill in the template ourselves, because click's source() would run bash to check its version.
     script = kind.source_template % kind.source_vars()
     ctx.obj.emit({"shell": shell, "script": script}, script.splitlines)

@@ -19,7 +19,7 @@ from meshctl.setup import systemd
 NAMES = Listing(Column("NAME", "name", cut=True), Column("ADDRESSES", "addresses"))
 RESOLVED = "systemd-resolved"
 ADDRESS = "169.254.53.53"
-DEVICE, PEER = "moresolved", "mpresolved"  # network managers ignore devices that are named like meshd's
+DEVICE, PEER = "moresolved", "mpresolved"  # meshd's name prefixes make network managers ignore them
 DEVICES = Path("/sys/class/net")
 SETTINGS = {
     "default-route": "no", "domain": "~mesh.internal", "llmnr": "no", "mdns": "no", "dnssec": "no",
@@ -32,7 +32,7 @@ HARMLESS = "this host resolves all other names as before"
 def dns() -> None:
     """Manage static DNS names and the host's DNS setup.
 
-    A custom name lets all containers in the cluster look up an address that is not a container's, such as a
+    A static name lets all containers in the cluster look up an address that is not a container's, such as a
     server on the LAN. Containers get their own names automatically.
     """
 
@@ -83,7 +83,7 @@ def host(invocation: Invocation) -> None:
 
 
 def _make_device() -> None:
-    """Create or repair the device to which systemd-resolved's settings for meshd apply. Raises Failed.
+    """Create or repair the interface for meshd's per-link settings in systemd-resolved. Raises Failed.
 
     It is a veth pair, because systemd-resolved ignores the loopback device and devices without carrier.
     Earlier versions created an empty bridge, which loses its carrier for good when udev changes its MAC.
@@ -105,10 +105,10 @@ def _has_carrier() -> bool:
 
 
 def _notify_resolved() -> None:
-    """Make systemd-resolved send queries for our domain to the daemon.
+    """Make systemd-resolved send queries for mesh.internal to the daemon.
 
-    The server is set last, after the restriction to our domain, so it never receives other queries. On
-    failure, this reverts the settings and raises Failed.
+    The domain is set before the server address, so that the daemon never receives queries for other domains.
+    On failure, this reverts the settings and raises Failed.
     """
     try:
         for setting, value in SETTINGS.items():

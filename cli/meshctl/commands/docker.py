@@ -75,7 +75,8 @@ def rm(ctx: click.Context, networks: tuple[str, ...], every: bool, host: str | N
     """Remove the Docker network for each NETWORK from this host. The cluster's network stays.
 
     NETWORK is the network's name in the cluster or in Docker. A network is not removed while a container uses
-    it, even a stopped one, which could not start again. It is not an error if Docker lacks the network.
+    it, even a stopped one, because that container could then never start again. It is not an error if Docker
+    lacks the network.
     """
     _check_selection("rm", networks, every)
     present = _docker_networks(host)
@@ -145,7 +146,7 @@ def _create(found: dict[str, Any], host: str | None, name: str | None) -> dict[s
 def _remove(network: dict[str, Any], host: str | None) -> None:
     """Remove a Docker network. Raises Failed if any container uses it."""
     name = network["Name"]
-    # Filter by name as well as by id, because a container that never ran has only its network's name.
+    # For a container that never ran, Docker stores only the network's name. So filter by both name and id.
     filters = [f"--filter=network={each}" for each in (name, network["Id"])]
     if users := _docker(host, "ps", "--all", "--format={{.Names}}", *filters).split():
         raise Failed(
@@ -163,7 +164,7 @@ def _docker_networks(host: str | None) -> list[dict[str, Any]]:
 
 
 def _missing(client: Client, present: list[dict[str, Any]]) -> list[str]:
-    """Return the names of the cluster's networks that Docker should have, but are not among ``present``."""
+    """Return the names of the cluster's networks that need a Docker network and have none in ``present``."""
     known = {each["Options"]["network"] for each in present}
     return [
         each["name"]
@@ -207,9 +208,9 @@ def _run(command: list[str]) -> subprocess.CompletedProcess[str]:
 
 
 def _existing(command: list[str], found: dict[str, Any]) -> str:
-    """Return the id of the existing Docker network that has the name in ``command``.
+    """Return the id of the Docker network that already has the name that ``command`` tried to create.
 
-    Raises Failed if it differs from the network that ``command`` would have created.
+    Raises Failed if its settings differ from those in ``command``.
     """
     name = command[-1]
     done = _run([*command[: command.index("create")], "inspect", name])
@@ -264,7 +265,7 @@ def command_line(found: dict[str, Any], host: str | None, name: str | None) -> l
 
 
 def _failed(done: subprocess.CompletedProcess[str], otherwise: str = "") -> Failed:
-    """Build an error from Docker's message. If it printed none, use ``otherwise`` or its exit status."""
+    """Build an error from docker's stderr. If that is empty, use ``otherwise``, or else the exit status."""
     words, hint = done.stderr, ""
     if "plugin" in words and "not found" in words:
         hint = (

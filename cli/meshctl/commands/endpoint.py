@@ -25,7 +25,7 @@ LONGEST_PAUSE_S = 1.0
 
 
 def _addresses(found: Record) -> list[str]:
-    return [ip.partition("/")[0] for ip in found.get("ips", ())]  # without the prefix length
+    return [ip.partition("/")[0] for ip in found.get("ips", ())]
 
 
 def _runtime(found: Record) -> str:
@@ -100,8 +100,8 @@ def drain(
 ) -> None:
     """Stop sending new connections to an endpoint of any host.
 
-    Services skip the endpoint, and DNS omits it while another endpoint has its name. Open connections
-    continue, and its own address still works.
+    Services skip the endpoint. If other endpoints share its DNS name, DNS answers omit it. Open connections
+    continue, and the endpoint can still be reached at its own address.
     """
     if timeout is not None and not wait:
         raise WrongUsage("--timeout has no effect without --wait", "add --wait")

@@ -71,8 +71,8 @@ def _short(value: object) -> object:
 def _followed(client: Client) -> Iterator[Record]:
     """Yield events indefinitely, reconnecting when the stream ends.
 
-    The daemon starts each stream with its stored events, so those already seen are skipped. Raises
-    Unreachable if the daemon is not running at first, or does not return within RESTART_S.
+    After a reconnect, the daemon replays its stored events; duplicates are skipped. Raises Unreachable if the
+    daemon is not running at first, or does not return within RESTART_S.
     """
     client.get("version")
     seen: deque[Record] = deque(maxlen=REPEATED)

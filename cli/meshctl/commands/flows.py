@@ -9,11 +9,11 @@ from meshctl.listing import Record
 
 FLOWS_MAX = 30  # maximum number of flows drawn for one network
 PORTS_MAX = 4  # maximum number of ports listed for one flow
-VERDICTS = ("dropped", "audit", "allowed")  # sort order of flows, so allowed ones are cut first
+VERDICTS = ("dropped", "audit", "allowed")  # sort order; beyond FLOWS_MAX, allowed flows are omitted first
 
 
 def fetch(client: Client) -> dict[str, Any]:
-    """Fetch the flows of all isolated networks. A daemon without policy has none."""
+    """Fetch the flows of all networks with isolated endpoints. A daemon too old for policy yields none."""
     try:
         entries = client.get("policy")
     except Failed:

@@ -114,8 +114,8 @@ def trust(invocation: Invocation, key: str) -> None:
 def expel(invocation: Invocation, host: str, without: tuple[str, ...], leave_out: bool) -> None:
     """Remove a stolen, sold or otherwise untrusted host from the cluster.
 
-    HOST is a name, an id or an id prefix. The command lists its endpoints and the hosts that will get a new
-    ring key, and then asks for the operator code, which `meshctl init` printed.
+    HOST is a name, an id or an id prefix. The command lists HOST's endpoints and the hosts that will get a
+    new ring key, and then asks for the operator code, which `meshctl init` printed.
 
     Within seconds, every other host refuses HOST. Its endpoints are removed, its address blocks are
     transferred to other hosts, and all existing tokens become invalid.
@@ -124,7 +124,7 @@ def expel(invocation: Invocation, host: str, without: tuple[str, ...], leave_out
     draft = client.get("expel", host, without=" ".join(without) or None)
     if "staying" in draft:  # older daemons do not send this list
         _show_roll(draft)
-    # The prompt for the operator code serves as confirmation.
+    # Only list the endpoints. Asking for the operator code below serves as the confirmation.
     cutoff.confirm(invocation, draft["id"], yes=True)
     code = operators.asked_for(draft["operator"])
     body = {

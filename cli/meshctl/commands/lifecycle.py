@@ -114,11 +114,11 @@ def _handed(each: dict[str, Any]) -> str:
 @cutoff.yes_option
 @click.pass_obj
 def forget(invocation: Invocation, host: str, fenced: bool, yes: bool) -> None:
-    """Remove a host that is permanently off from the cluster.
+    """Remove a permanently stopped host from the cluster.
 
-    HOST is a name, an id or an id prefix. Its endpoints are removed, and other hosts reuse its addresses
-    as soon as all remaining hosts have been heard. If HOST were still running, addresses would be
-    assigned twice. If it has endpoints, the command lists them and, on a terminal, asks before it continues.
+    HOST is a name, an id or an id prefix. Its endpoints are removed. Other hosts reuse its addresses once
+    they have compared their records with all remaining hosts. If HOST were still running, addresses would be
+    assigned twice. If HOST has endpoints, the command lists them and, on a terminal, asks for confirmation.
 
     A forgotten host cannot return with its old identity. To join it as a new host, first remove
     /var/lib/meshd and /run/meshd/state on it.

@@ -27,7 +27,7 @@ from meshctl.output import Invocation
 API_VERSION = "1.0.0"
 CNI_VERSION = "1.0.0"
 SETTINGS = "meshd/netavark"  # the CNI configuration key for netavark's settings (see meshd/cni/config.py)
-CONTAINER_OPTIONS = ("allow", "metric")  # meshd's KEYs in `podman run --network NAME:KEY=VALUE`
+CONTAINER_OPTIONS = ("allow", "metric")  # valid KEYs in `podman run --network NAME:KEY=VALUE`
 LABEL = "label."  # the prefix of the options that set a label
 
 
@@ -80,7 +80,7 @@ def serve(ctx: click.Context, invocation: Invocation, verb: str, netns: str) -> 
 
 
 def call(command: str, asked: dict[str, Any], netns: str, api: str) -> str:
-    """Run a CNI operation in this process, which must exit afterwards. Raises Fail or OSError."""
+    """Run a CNI operation, which may leave this process in the container's netns. Raises Fail or OSError."""
     network, options = asked["network"], asked["network_options"]
     variables = {
         "CNI_COMMAND": command,
@@ -109,7 +109,7 @@ def call(command: str, asked: dict[str, Any], netns: str, api: str) -> str:
 
 
 def _settings(network: dict[str, Any], options: dict[str, str]) -> dict[str, Any]:
-    """Return the configuration keys for a network's routes and a container's own options. Raises Failed."""
+    """Convert podman's network routes and per-container options to CNI configuration keys. Raises Failed."""
     labels = {key.removeprefix(LABEL): value for key, value in options.items() if key.startswith(LABEL)}
     if unknown := sorted(key for key in options.keys() - {*CONTAINER_OPTIONS} if not key.startswith(LABEL)):
         raise Failed(
@@ -119,7 +119,7 @@ def _settings(network: dict[str, Any], options: dict[str, str]) -> dict[str, Any
         )
     metric = options.get("metric", (network.get("options") or {}).get("metric"))
     return {
-        # "+" also separates values, because podman splits its options at commas.
+        # Users write allow=a+b, because podman would split allow=a,b into two options.
         "allow": re.split(r"[+,]", options["allow"]) if "allow" in options else [],
         SETTINGS: {
             "metric": None if metric is None else podman.metric(metric),
@@ -143,7 +143,7 @@ def ports(mappings: list[dict[str, Any]]) -> Iterator[dict[str, Any]]:
 
 
 def status(result: dict[str, Any], asked: dict[str, Any]) -> dict[str, Any]:
-    """Return a CNI result as netavark's status block."""
+    """Convert a CNI result to the response that netavark expects from `setup`."""
     name = asked["network_options"]["interface_name"]
     mac = next(each["mac"] for each in result["interfaces"] if each["name"] == name and each.get("sandbox"))
     subnets = [

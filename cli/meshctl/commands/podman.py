@@ -1,6 +1,6 @@
-"""`podman network create -d meshd`: creates the cluster's network, or checks that an existing one fits.
+"""Handles `podman network create -d meshd`: creates the cluster's network, or reuses a matching one.
 
-Every flag and option is either honoured or refused. Omitted settings are not compared with the network's.
+No flag is silently ignored. An existing network must match only the settings that the user gave.
 """
 
 import ipaddress
@@ -23,9 +23,9 @@ METRIC_MAX = 2**31
 
 
 def create_network(client: Client, wanted: dict[str, Any]) -> dict[str, Any]:
-    """Join or create the network, and return podman's record of it. Raises Failed.
+    """Create the cluster's network unless it exists, and return the JSON for podman to store. Raises Failed.
 
-    The record has no subnets because meshd assigns the addresses.
+    That JSON has no subnets, because meshd assigns the addresses.
     """
     options = wanted.get("options") or {}
     name = options.get("network", wanted["name"])
@@ -142,7 +142,7 @@ def _differences(found: dict[str, Any], request: dict[str, Any]) -> Iterator[str
 
 
 def _normalized(value: str) -> bool | set[str]:
-    """Normalise an option's value for comparison: a yes/no word becomes a bool, and a list a set."""
+    """Make an option's value comparable: convert yes/no to a bool, and a comma-separated list to a set."""
     return SWITCHES[value] if value in SWITCHES else {word.strip() for word in value.split(",")}
 
 
@@ -151,7 +151,7 @@ def _shown(value: object) -> str:
 
 
 def _check_routes(wanted: dict[str, Any], subnets: list[str]) -> None:
-    """Refuse a --route that the kernel would refuse at every start of a container."""
+    """Raise Failed for an unusable --route now, rather than let every container fail to start."""
     for route in wanted.get("routes") or []:
         what = f"--route {route['destination']}"
         if not route.get("gateway"):

@@ -19,7 +19,7 @@ END = Name("endpoints", "services")
 
 
 def _end(entry: Record, key: str, direction: str) -> object:
-    """Return an entry's FROM or TO cell. An egress isolation goes under FROM, an ingress one under TO."""
+    """Return a table row's FROM or TO cell. An isolation's selector is FROM for egress and TO for ingress."""
     return entry["select"] if entry["direction"] == direction else entry[key]
 
 
@@ -109,7 +109,7 @@ def isolate(invocation: Invocation, /, select: str | None, **wanted: Any) -> Non
 def allow(invocation: Invocation, /, **rule: Any) -> None:
     """Allow connections from one selector to another on NETWORK.
 
-    One rule serves both ends: the caller's egress isolation and the callee's ingress isolation.
+    One rule is enough even if both the source (egress) and the destination (ingress) are isolated.
     """
     _add(invocation, "rules", rule)
 
@@ -187,8 +187,8 @@ def _verdict_lines(found: Record) -> Iterator[str]:
 def denied(invocation: Invocation, choice: Choice, network: str | None, suggest: bool) -> None:
     """Show who tried to reach whom without a rule, on all hosts.
 
-    The verdict is "dropped", or "audit" if the packets were only counted. A flow leaves the list once the
-    policy allows it. Read suggested commands before you run them: they also allow unwanted attempts.
+    The verdict is "dropped", or "audit" if the packets were only counted. A flow is no longer listed once the
+    policy allows it. Review the output of --suggest before you run it: it covers unwanted traffic too.
     """
     if suggest and choice.write:
         raise WrongUsage("--suggest cannot be combined with --quiet or --format")

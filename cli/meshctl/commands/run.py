@@ -1,6 +1,6 @@
 """``meshctl run``: runs a command in a new namespace that is attached to a network.
 
-The endpoint is removed however the command ends. Only the command writes to standard output.
+The endpoint is removed even if the command fails or is killed. meshctl itself writes nothing to stdout.
 """
 
 import contextlib
@@ -23,9 +23,10 @@ from meshctl.params import NETWORK
 from meshctl.report import report, say
 
 COMMAND_LINE = "meshctl.commands.run:argv"
-# How long a stopping backend waits for its connections to end. Supervisors send SIGKILL after 10 s.
+# How long a service backend may finish its connections before it gets a stop signal. Process supervisors send
+# SIGKILL after 10 s.
 DRAIN_S = 3.0
-DRAIN_LIMIT_S = DRAIN_S + 1.0  # the longest delay of a stop signal, even if the daemon hangs
+DRAIN_LIMIT_S = DRAIN_S + 1.0  # a stop signal is forwarded after this long, even if the daemon hangs
 WITHOUT_ENDPOINT = {
     "none": "on network none a process has only a loopback interface and cannot be reached",
     "host": (
@@ -56,7 +57,7 @@ class RunCommand(click.Command):
         parser = self.make_parser(ctx)
         parser.allow_interspersed_args = False  # stop parsing at the first positional argument, NETWORK
         _, rest, _ = parser.parse_args([*own])
-        # The dummy argument "end" stops the parser even if COMMAND is missing.
+        # Parse the options after NETWORK. The dummy "end" stands in for COMMAND in case that is missing.
         _, after, _ = parser.parse_args([*rest, "end"])
         return len(own) - len(after)
 
@@ -131,7 +132,7 @@ def _drain(client: Client, endpoint: str) -> None:
     """Drain the endpoint if it is a backend, and wait briefly for its connections to end."""
 
     def drain() -> None:
-        with contextlib.suppress(CommandError):  # a failed drain must not keep the signal from the command
+        with contextlib.suppress(CommandError):  # the stop signal must be forwarded even if this fails
             if client.get("endpoints", "services", endpoint):
                 client.post("endpoints", "drain", endpoint)
                 wait_until_idle(client, endpoint, DRAIN_S)

@@ -65,7 +65,10 @@ def _troubles(client: Client, found: dict[str, Any]) -> list[str]:
 
 
 def _failed_host(members: list[dict[str, Any]]) -> str:
-    """Name the failed host for a command line: by id if its name is ambiguous, or HOST if several failed."""
+    """Return the argument for `meshctl forget`: the failed host's name, or its id if the name is ambiguous.
+
+    If several hosts have failed, return the placeholder HOST.
+    """
     first, *others = [each for each in members if each.get("state") == "failed"]
     namesakes = sum(each.get("name") == first.get("name") for each in members)
     return "HOST" if others else printable(first.get("name" if namesakes == 1 else "id"))

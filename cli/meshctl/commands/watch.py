@@ -22,11 +22,11 @@ from meshctl.table import escaped, printable, table
 
 NET = Path("/sys/class/net")
 SBIN = "/usr/sbin:/sbin"
-# Device name prefixes, which are followed by the first 8 hex digits of an id (docs/dataplane.md).
+# Name prefixes of host-side veths, VXLAN devices and bridges. The first 8 hex digits of an id follow.
 ENDS, TUNNELS, BRIDGES = ("mh", "mv", "mo")
 CLEAR = "\x1b[H\x1b[J"
 RATES = ("rx_bytes", "tx_bytes", "rx_packets", "tx_packets")
-Counters = dict[str, tuple[int, ...]]  # device name -> its values of RATES
+Counters = dict[str, tuple[int, ...]]  # device name -> the counters named in RATES
 
 
 @click.command()

@@ -84,7 +84,7 @@ class Lab:
             raise Failed(f"{directory / 'lab.json'} cannot be read: {error}") from None
 
     def _save(self) -> None:
-        # An older meshctl needs "pid" and "started" to take the lab down.
+        # "pid" and "started" are unused, but `lab down` of an older meshctl requires them.
         hosts = [{"name": host.name, "ns": host.ns, "pid": 0, "started": 0} for host in self.hosts]
         fresh = self.dir / "lab.json.new"
         fresh.write_text(json.dumps({"id": self.id, "underlay": self.underlay, "hosts": hosts}, indent=1))
@@ -121,7 +121,7 @@ class Lab:
             host.wait_alive(len(self.hosts))
 
     def _write_config(self, host: Host, *command: str) -> Any:
-        """Run init or join on the directory that the host sees as /etc/meshd, and return the JSON output."""
+        """Run `meshctl init` or `join` to fill the lab host's /etc/meshd, and return the JSON output."""
         options = ("--name", host.name, "--bind", host.address, "--config-dir", str(host.dir / "etc"))
         done = host.meshctl("-o", "json", *command, *options)
         if done.returncode:

@@ -72,7 +72,7 @@ def up(invocation: Invocation, hosts: int, bare: bool, with_docker: bool, direct
                 with progress(f"starting meshd on {host.name}"):
                     host.start()
     else:
-        # signals_raised lets Lab.up clean up if it is interrupted.
+        # Turn signals into exceptions, so that Lab.up cleans up if it is interrupted.
         with signals_raised(), progress(f"bringing up {hosts} hosts"):
             Lab.up(hosts, directory, bare=bare)
     if with_docker:

@@ -1,4 +1,4 @@
-"""Runs meshd in a lab as its unit would: as its own user, with only CAP_NET_ADMIN and a read-only /etc."""
+"""Runs meshd in a lab as systemd would: as its own user, with only CAP_NET_ADMIN and a read-only /etc."""
 
 import fcntl
 import importlib.util
@@ -49,7 +49,7 @@ os.execvp(sys.argv[2], sys.argv[2:])
 Its arguments are the comma-separated descriptors and the command.
 """
 
-# sockets are first duplicated up here, so that PASSING can safely move them to 3, 4, ...
+# Sockets are first duplicated to this descriptor or above, so that moving them to 3, 4, ... overwrites none.
 FIRST_PASSED_FD = 100
 
 
@@ -116,7 +116,7 @@ def _packages() -> list[Path]:
 
 
 def _command(keeper: int, host_dir: Path, config: Path, mounts: Mapping[Path, Path], code: Path) -> list[str]:
-    # Use the base interpreter. Only the packages of the virtual environment are needed.
+    # Run the virtual environment's base interpreter. The environment's packages are passed in PYTHONPATH.
     python = Path(sys.executable).resolve()
     packages = _packages()
     empty = host_dir / "empty"
@@ -172,6 +172,6 @@ def tail(log: Path, lines: int = 15, since: int = 0) -> str:
 
 
 def give(path: Path) -> None:
-    """Make the daemon's user the owner of a tree."""
+    """Make the daemon's user the owner of a directory and everything in it."""
     for name in (path, *path.rglob("*")):
         os.chown(name, LAB_UID, LAB_UID)

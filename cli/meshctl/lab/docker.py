@@ -1,8 +1,7 @@
 """Runs a Docker engine on each host of a lab (``meshctl lab up --docker``).
 
-Each engine is the first process of its own PID namespace, so its containers end with it. Its data is in the
-host's /run. A lab has no route to a registry, so the engine gets a ``busybox`` image built from this
-machine's busybox.
+Each engine is PID 1 of its own PID namespace, so its containers exit with it. Its data is in the lab host's
+/run. A lab cannot reach a registry, so a ``busybox`` image is built from this machine's busybox.
 """
 
 import io
@@ -81,7 +80,7 @@ def remove_cgroups(host: Host) -> None:
 
     def removed() -> bool:
         for folder, _, _ in (each for tree in trees for each in os.walk(tree, topdown=False)):
-            with suppress(OSError):  # its processes are still ending
+            with suppress(OSError):  # the cgroup still has processes
                 os.rmdir(folder)
         return not any(tree.exists() for tree in trees)
 
@@ -112,7 +111,7 @@ def _find(program: str) -> str | None:
 
 
 def _cgroup_mounts() -> str:
-    """Return commands that mount this machine's control groups, which the host's own /sys hides."""
+    """Return shell commands that mount this machine's cgroups on a lab host, whose fresh /sys lacks them."""
     commands = []
     for line in Path("/proc/self/mounts").read_text().splitlines():
         _, place, kind, options, *_ = line.split()

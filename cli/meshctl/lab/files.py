@@ -20,7 +20,7 @@ LAB_UID = 64747  # uid of the user meshd on lab hosts, from a range that Debian 
 ROOT = Path("/run/meshd-lab")  # readable by all users, and removed at the next boot
 RESOLVER = Path("/etc/resolv.conf")  # often a link into /run
 OF_RUNTIMES = re.compile(r"/var/lib/(containerd|containers|docker|kubelet)/")
-"""Paths of container runtimes' mounts. A lab skips them, because using one would block its removal."""
+"""Paths of container runtimes' mounts. A lab skips them, or the runtime could not unmount them."""
 
 KEEP = """
 name=$1 folder=$2 user=$3
@@ -126,9 +126,9 @@ def mounts() -> list[Mount]:
 
 
 def keep(namespace: str, name: str, folder: Path) -> subprocess.Popen[str]:
-    """Start the keeper of host ``name`` in a network namespace. Call ``ready`` to wait for its mounts.
+    """Start a lab host's keeper, the process that sets up its mounts and holds its namespaces open.
 
-    ``folder`` contains the host's etc, state and run directories.
+    ``folder`` contains the host's etc, state and run directories. Call ``ready`` to wait for the mounts.
     """
     there = [mount for mount in mounts() if not mount.place.startswith("/run/netns")]
     own = [m.place for m in there if not m.place.startswith("/run/") and not OF_RUNTIMES.match(m.place)]
@@ -147,7 +147,7 @@ def keep(namespace: str, name: str, folder: Path) -> subprocess.Popen[str]:
 
 
 def ready(keeper: subprocess.Popen[str]) -> None:
-    """Wait until the keeper has set up its mounts. Raises Failed with its error message."""
+    """Wait until the process from ``keep`` has set up its mounts. Raises Failed with its error message."""
     assert keeper.stdout is not None and keeper.stderr is not None  # noqa: S101, PT018
     with keeper.stdout, keeper.stderr:
         if not keeper.stdout.readline():
@@ -158,7 +158,7 @@ def ready(keeper: subprocess.Popen[str]) -> None:
 
 
 def enter(keeper: int, *command: str) -> list[str]:
-    """Return the argv that runs ``command`` on the keeper's host, in the current working directory."""
+    """Return the argv that runs ``command`` in the namespaces of pid ``keeper``, in the current directory."""
     try:
         folder = os.getcwd()
     except FileNotFoundError:
@@ -172,7 +172,7 @@ def inside(keeper: int) -> list[str]:
 
 
 def end(keeper: int) -> None:
-    """Kill all processes in the host's mount namespace, including the keeper."""
+    """Kill the process ``keeper`` and all others in its mount namespace."""
     # Hold the namespace open, so that a new one cannot reuse its inode number during the loop.
     with Path(f"/proc/{keeper}/ns/mnt").open("rb") as held:
         files = os.fstat(held.fileno())

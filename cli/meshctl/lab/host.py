@@ -21,8 +21,8 @@ from meshctl.setup.files import toml
 # Timeouts for a busy machine. On an idle one, each of these steps takes a second or less.
 START_S = 60.0  # for a daemon to become ready; an early exit is reported at once
 MEET_S = 60.0  # for all hosts to see each other
-# Timeout for an update to reach a host's kernel. It is shorter than the daemon's RECONCILE_S, so that the
-# periodic repair cannot hide a lost update.
+# Timeout for an update to reach a host's kernel. It is shorter than the interval of the daemon's periodic
+# repair (RECONCILE_S), which would otherwise hide a lost update.
 SETTLE_S = 25.0
 STOP_S = 30.0
 POLL_S, POLL_MAX_S = 0.02, 0.5  # Bounds of the polling interval, which is a tenth of the time waited so far.
@@ -119,7 +119,7 @@ class Host:
     def environment(self) -> dict[str, str]:
         """Return the environment for commands on this host.
 
-        It has the daemon's socket, meshctl on PATH, and the operator code, which only a lab stores.
+        It sets MESHD_SOCKET, puts meshctl on PATH, and passes the operator code, which labs keep in a file.
         """
         path = f"{Path(sys.executable).parent}:/usr/sbin:/sbin:{os.environ.get('PATH', '/usr/bin:/bin')}"
         own = {"MESHD_SOCKET": str(self.socket), "PATH": path}
@@ -132,7 +132,7 @@ class Host:
         return [*files.inside(self.keeper), *command]
 
     def typed(self, *command: str) -> list[str]:
-        """Return the argv that runs ``command`` as if typed on the host, in the current working directory."""
+        """Like ``argv``, but keep the current directory, and report an unknown command as a shell would."""
         return files.enter(self.keeper, *command)
 
     def run(self, *command: str, timeout: float = 60.0) -> subprocess.CompletedProcess[str]:
@@ -180,7 +180,7 @@ class Host:
         if self.alive:
             raise Failed(f"meshd is already running on {self.name}, pid {self.pid}")
         if self._process is not None:
-            self._process.wait()  # returns at once, since the process is not alive
+            self._process.wait()  # reaps the previous daemon, which has exited
         daemon.give(self.dir / "etc")  # as the systemd unit does, let the daemon read files that root wrote
         config = self.dir / "etc" / "meshd.toml"
         self._log_start = self.log.stat().st_size if self.log.exists() else 0

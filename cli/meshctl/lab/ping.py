@@ -43,9 +43,11 @@ class Ping:
     ) -> None:
         """Start pinging. If ``count`` is 0, continue until ``result`` is called.
 
-        The last reply is awaited for about ``within_s``. Requests sent during that wait are not counted.
+        After the last request, wait about ``within_s`` for its reply. ping keeps sending during that wait,
+        but the extra requests are not counted.
         """
-        # Without -w, ping waits only one interval for the last reply. A busy machine stretches the intervals.
+        # Without a deadline (-w), ping waits only one interval for the last reply. Allow twice the nominal
+        # duration, because a busy machine sends more slowly.
         deadline_s = within_s + round(2 * count * every_ms / 1000)
         limit = ["-c", str(count), "-w", str(deadline_s)] if count else []
         self.to = to
@@ -77,7 +79,7 @@ class Ping:
         if self._count:
             sent, replies = min(sent, self._count), {number for number in replies if number <= self._count}
         elif flowing:
-            sent = max(replies)  # later requests were still in flight at the interrupt
+            sent = max(replies)  # ignore the requests that were still in flight when ping was stopped
         mean = ROUND_TRIPS.search(output)
         return Pings(sent, len(replies), float(mean[1]) if mean else 0.0)
 
@@ -100,13 +102,13 @@ def _end(process: subprocess.Popen[bytes], output: IO[str]) -> None:
 def answered(numbers: Iterable[int]) -> set[int]:
     """Return the numbers of the requests that were answered, starting at 1.
 
-    ``numbers`` are the replies' 16-bit sequence numbers in order of arrival, which wrap around. Duplicates
+    ``numbers`` are the replies' sequence numbers in order of arrival; they wrap around at 65,536. Duplicates
     count once, so they cannot hide a loss.
     """
     found: set[int] = set()
     highest = 0
     for number in numbers:
-        # Undo the wrap-around: choose the candidate that is closest to the highest number so far.
+        # Undo the wrap-around: add the multiple of 65,536 that brings the number closest to ``highest``.
         full = highest + (number - highest + HALF) % (2 * HALF) - HALF
         found.add(full)
         highest = max(highest, full)

@@ -17,7 +17,7 @@ def _socket_in(namespace: str) -> socket.socket:
 
 
 class Server:
-    """Answers each connection with its name and the caller's address, until it is closed."""
+    """A TCP server that sends ``name`` and the client's address to each client."""
 
     def __init__(self, namespace: str, name: str, port: int) -> None:
         self._name = name
@@ -34,8 +34,8 @@ class Server:
 
     def close(self) -> None:
         """Stop listening."""
-        with contextlib.suppress(OSError):  # it is closed already
-            self._listener.shutdown(socket.SHUT_RDWR)  # wakes the thread
+        with contextlib.suppress(OSError):  # already closed
+            self._listener.shutdown(socket.SHUT_RDWR)  # makes accept() fail, which ends the thread
         self._listener.close()
 
     def _serve(self) -> None:
@@ -44,7 +44,7 @@ class Server:
                 connection, (caller, _) = self._listener.accept()
             except OSError:
                 return
-            with connection, contextlib.suppress(OSError):  # a health check closes at once
+            with connection, contextlib.suppress(OSError):  # health checks disconnect without reading
                 connection.sendall(f"{self._name} {caller}".encode())
 
 

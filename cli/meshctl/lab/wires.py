@@ -18,7 +18,7 @@ UNDERLAY_MTU = 1500
 IPV6_MTU_MIN = 1280  # RFC 8200; the kernel disables IPv6 on a device with a smaller MTU
 IPV6_SETTINGS = Path("/proc/sys/net/ipv6")  # missing after a boot with ipv6.disable=1
 LAN_BRIDGE = "br0"
-# The last part of the LAN bridge's address, which is the hosts' gateway and stands in for the outside world.
+# The LAN bridge's host number, as in 192.0.2.254. It is the hosts' gateway, and represents the outside world.
 GATEWAY_NUMBER = 254
 
 

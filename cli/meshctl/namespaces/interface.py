@@ -1,7 +1,7 @@
 """Configures an endpoint's interface inside its namespace, which the daemon never enters.
 
-The daemon packs the netlink messages (meshd/endpoints/steps.py), and the CNI executable's code sends them.
-Each step can be repeated, so repeating an interrupted attach completes it.
+The daemon builds the netlink messages (meshd/endpoints/steps.py), and meshcni/plugin.py sends them. Each
+message is idempotent, so repeating an interrupted attach completes it.
 """
 
 import socket
@@ -49,10 +49,10 @@ def loopback_up() -> None:
 
 
 def _holder(plumb: dict[str, Any], path: str, host: Any, inside: Any) -> Any:
-    """Find the endpoint's link, and return the netlink socket of its namespace: ``host`` or ``inside``.
+    """Return the netlink socket, ``host`` or ``inside``, of the namespace that has the endpoint's interface.
 
-    Returns None if the link is already inside and has its final name. The kernel moves a link before it
-    renames it, so a failed attempt may have left it inside under its initial name.
+    Returns None if the interface is already in the container under its final name. A failed attach may have
+    left it there under its initial name, because the kernel moves an interface before renaming it.
     """
     made, name = plumb["link"], plumb["ifname"]
     holder = next((sock for sock in (host, inside) if plugin.link(sock, made.encode())), None)
@@ -86,8 +86,8 @@ def _steps(client: Client, endpoint: dict[str, Any], state: dict[str, Any]) -> l
     except NotFound as error:
         if not error.what.startswith("no such path"):
             raise
-        # The running daemon is too old for this route. Compute the steps here with the upgraded package,
-        # which is imported only now because the import is slow.
+        # The package was upgraded, but the old daemon still runs and lacks this API route. Build the netlink
+        # messages here instead. The import is slow, so it is done only in this case.
         from meshd.endpoints.steps import steps_from_json
 
         steps = steps_from_json(endpoint["plumb"], state)

@@ -1,7 +1,7 @@
 """Runs a command in a new network namespace.
 
 A child process creates the namespace, waits until the parent has configured it, and then executes the
-command. The parent forwards signals and passes on the exit status, so callers do not notice it.
+command. The parent forwards signals and the exit status, so it behaves like the command itself.
 """
 
 import contextlib
@@ -21,9 +21,9 @@ FORWARDED = (
     signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2,
 )  # fmt: skip
 STOPPING = (signal.SIGINT, signal.SIGTERM)
-# The child resets these, or the command would ignore them.
+# Python ignores these signals. The child restores their defaults, or the command would ignore them too.
 IGNORED_BY_PYTHON = (signal.SIGPIPE, signal.SIGXFSZ)
-SI_KERNEL = 0x80  # si_code of terminal signals, which the command receives directly
+SI_KERNEL = 0x80  # si_code of signals such as Ctrl-C, which the terminal sends to the command too
 EXIT_NOT_FOUND = 127  # as in shells
 EXIT_NOT_EXECUTABLE = 126
 EXIT_SIGNAL = 128  # plus the signal's number
@@ -111,8 +111,8 @@ class Child:
 class Interrupts:
     """A signal handler that raises SystemExit at the first signal, so that clean-up code runs.
 
-    Later signals are ignored so that they cannot interrupt the clean-up; timeout(1) sends two. Python runs
-    the handler in the main thread.
+    Later signals are ignored so that they cannot interrupt the clean-up. For example, timeout(1) sends its
+    signal twice. Python runs the handler in the main thread.
     """
 
     def __init__(self) -> None:
@@ -143,8 +143,8 @@ class Interrupts:
 def signals_raised() -> Iterator[Interrupts]:
     """Turn the first terminating signal within the block into SystemExit.
 
-    Nested calls share the outermost handler, because the outer block often has to finish the clean-up that
-    the inner one began.
+    A nested call reuses the outer call's handler, so that a second signal cannot interrupt the outer block's
+    clean-up either.
     """
     for handler in map(signal.getsignal, FORWARDED):
         if isinstance(handler, Interrupts):
@@ -166,9 +166,9 @@ def heeded() -> list[signal.Signals]:
 
 @contextlib.contextmanager
 def signals_held() -> Iterator[None]:
-    """Block signals so that Child.run can wait for them. Any that arrive after it returns are dropped."""
+    """Block signals so that Child.run can wait for them. Signals still pending at the end are discarded."""
     held = (*heeded(), signal.SIGCHLD)
-    # With an inherited SIG_IGN, the kernel would reap the child before we get its status.
+    # If we inherited SIGCHLD as ignored, the kernel would reap the child before we get its exit status.
     child_handler = signal.signal(signal.SIGCHLD, signal.SIG_DFL)
     before = signal.pthread_sigmask(signal.SIG_BLOCK, held)
     try:

@@ -1,7 +1,7 @@
 """Builds the resolv.conf of a command that runs in its own network namespace.
 
 The host's resolver is often on a loopback address (systemd-resolved uses 127.0.0.53), which the command
-cannot reach. The command then gets the servers behind that resolver.
+cannot reach. The command then uses that resolver's upstream servers directly.
 """
 
 import contextlib
@@ -29,12 +29,12 @@ MS_BIND, MS_REC, MS_SLAVE = 0x1000, 0x4000, 0x80000  # linux/mount.h
 
 
 def inside(first: str = "") -> str | None:
-    """Return the command's resolv.conf, or None if the host's will do. ``first`` is a server to ask first."""
+    """Return the command's resolv.conf, or None to keep the host's. ``first`` is a name server to prepend."""
     own = _read(RESOLV_CONF)
     text = chosen(own, map(_read, BEHIND)) or own
     if first:
         text = f"nameserver {first}\n{text}"
-    # Search meshd's domain first, or a wildcard record in one of the host's domains would hide containers.
+    # Search mesh.internal first, or a wildcard record in a host domain would answer for container names.
     if domains := search_domains():
         text = text.rstrip("\n") + f"\nsearch {DOMAIN} {' '.join(domains)}\n"
     return None if text == own else text
@@ -50,9 +50,10 @@ def search_domains() -> list[str]:
 
 
 def chosen(own: str, behind: Iterable[str]) -> str | None:
-    """Return the first resolv.conf text that has a non-local name server, with the local servers removed.
+    """Return a resolv.conf whose name servers a container can reach, or None if ``own`` already is one.
 
-    If none has such a server, use meshd's name server. Return None if ``own`` needs no change.
+    Try the host's file ``own``, then the local resolvers' files ``behind``, each without its loopback and
+    link-local servers. If none has a server left, use meshd's name server.
     """
     if {_is_local(line) for line in own.splitlines()} - {None} == {False}:
         return None

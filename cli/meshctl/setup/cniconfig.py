@@ -58,7 +58,7 @@ def conflist(network: str, cni_socket: Path) -> dict[str, Any]:
 def write(directory: Path, network: str, api_socket: str) -> Path:
     """Write the configuration file and return its path. Raises Failed.
 
-    A file that already names this network is kept, with the operator's edits. Any other is saved as a backup.
+    If the existing file is for this network, it is left unchanged. Otherwise it is backed up and replaced.
     """
     path = directory / FILE_NAME
     wanted = conflist(network, Path(api_socket).absolute().with_name("cni.sock"))

@@ -1,7 +1,7 @@
 """Removes pip's metadata for the package's former name, meshd.
 
-pip treats meshd and meshd-network as unrelated, so `pip uninstall meshd` would delete the files that they
-share.
+The package is now called meshd-network. pip considers the two unrelated, so with the old metadata in place,
+`pip uninstall meshd` would delete the new package's files.
 """
 
 from contextlib import suppress
@@ -13,10 +13,9 @@ FORMER = "meshd"
 
 
 def forget_former(folder: Path) -> list[Path]:
-    """Remove the files that belong only to the former distribution, and return their paths.
+    """Remove the files that pip lists for meshd but not for meshd-network, and return their paths.
 
-    ``folder`` is the directory in which pip installs modules. Nothing is removed unless the current
-    distribution is installed there too.
+    ``folder`` is the site-packages directory. Nothing is removed unless meshd-network is installed there.
     """
     ours = _files(NAME, folder)
     removed = sorted(_files(FORMER, folder) - ours) if ours else []

@@ -21,9 +21,9 @@ class ExistingConfig(NamedTuple):
     host: dict[str, Any]
     gossip: dict[str, Any]
     v6: tuple[str, ...]
-    keys: tuple[str, ...]  # ring keys as KEYID:BASE64; the state directory's keyring comes first
+    keys: tuple[str, ...]  # ring keys as KEYID:BASE64: the daemon's live keyring, then the configured one
     operator: str = ""  # the operator's public key in hex, or ""
-    secret: str = ""  # the cluster's secret in hex, or "" if it is derived from the ring key
+    secret: str = ""  # see Token.secret
 
     @property
     def first(self) -> bool:

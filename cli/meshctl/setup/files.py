@@ -43,8 +43,8 @@ class NewFile(NamedTuple):
 def configuration(directory: Path, token: "Token", port: int | None, /, **own: str | None) -> list[NewFile]:
     """Return the files keyring, cluster.toml and meshd.toml, in the order in which to write them.
 
-    meshd.toml comes last because the daemon cannot start without a key. ``own`` has this host's name, bind
-    and advertise options.
+    meshd.toml comes last, so that a daemon never finds it without the keyring. ``own`` holds the options
+    --name, --bind and --advertise.
     """
     if not str(directory.absolute()).isprintable():
         raise WrongUsage("--config-dir: a configuration file cannot name a directory with such characters")
@@ -62,7 +62,7 @@ def configuration(directory: Path, token: "Token", port: int | None, /, **own: s
     told = _cluster_toml(token)
     return [
         NewFile("keyring", 0o600, token.key + "\n"),
-        # Tokens from older versions have no fields for cluster.toml.
+        # A token from an older version has nothing to store in cluster.toml, so the file is omitted.
         *([NewFile("cluster.toml", 0o600, told)] if told else []),
         NewFile("meshd.toml", 0o640, toml(tables)),
     ]
@@ -76,10 +76,11 @@ def _cluster_toml(token: "Token", seeds: list[str] | None = None) -> str:
 def write_token(keyring: Path, token: "Token") -> None:
     """Replace the token of a host that is already set up. Raises Failed.
 
-    The seeds in cluster.toml make the daemon present the new token even though it has its own keyring.
+    The token's seeds go into cluster.toml. That tells the daemon to rejoin with the new key, although it
+    already has a keyring in its state directory.
     """
-    # Store the cluster's secret instead of deriving it from the key. cluster.toml is then valid with both
-    # the old and the new keyring, in case writing the keyring fails.
+    # Write the cluster's secret explicitly, so that the daemon does not derive it from the ring key. If
+    # writing the keyring then fails, the new cluster.toml still works with the old keyring.
     token = token._replace(secret=token.cluster_secret)
     texts = {
         keyring.with_name("cluster.toml"): _cluster_toml(token, list(token.seeds)),

@@ -45,11 +45,11 @@ PLACES = {
 }
 """File name in systemd/ -> installation path, relative to the root."""
 ACCEPT_RA = f"{LIBRARY}/sysctl.d/89-meshd-accept-ra.conf"  # the output of systemd/accept-ra
-# The symlink that makes Docker start DOCKER_DOWN, which answers Docker's requests while meshd is down.
+# This symlink makes docker.service start the socket unit that answers Docker's requests while meshd is down.
 DOCKER_WANTS = f"{LIBRARY}/systemd/system/docker.service.wants/{DOCKER_DOWN}"
 PACKAGE_UNITS = ("lib/systemd/system/meshd.service", "usr/lib/systemd/system/meshd.service")
 MANAGERS = ("systemd-networkd.service", "NetworkManager.service")  # reloaded to read meshd's drop-in files
-# What hints suggest passing to pip; meshd is on no package index.
+# The arguments for `pip install` that error hints suggest, since meshd is on no package index.
 SOURCES = "WHEEL, a checkout directory or git+URL"
 PROGRAM = re.compile(r"(?m)^(Exec[A-Za-z]*=[+-]*)/opt/meshd/bin/(\S+)")
 PLAIN_WORD = re.compile(r"[\w@%+=:,./-]+")  # matches words that need no quotes in a unit's command line
@@ -108,7 +108,7 @@ def check_package(root: Path, remedy: str) -> None:
 
 
 def _check(scripts: Path, root: Path) -> None:
-    """Raise Failed if the unit could not run meshd, or if the Debian package has already installed units."""
+    """Raise Failed if the systemd unit could not run meshd, or if the Debian package is installed."""
     check_package(root, "remove the package first, or use its meshctl")
     program = scripts / "meshd"
     if not program.is_file():
@@ -146,7 +146,7 @@ def write(scripts: Path, root: Path) -> tuple[list[Path], bool]:
             path.symlink_to(f"../{DOCKER_DOWN}")
         if root == Path("/"):
             path = root / ACCEPT_RA
-            # Keep existing lines, because the default route may be missing during a later run.
+            # Keep the sysctls of earlier runs: they depend on the IPv6 default route, which may be gone now.
             lines = {*(path.read_text().splitlines() if path.exists() else ()), *_accept_ra()}
             new |= files.put(path, "".join(f"{line}\n" for line in sorted(lines)).encode(), 0o644)
             written.append(path)

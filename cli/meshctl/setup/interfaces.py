@@ -10,9 +10,9 @@ from typing import Any, NamedTuple
 
 from meshctl.errors import Failed
 
-DUMP_TRIES = 10  # netlink dumps are retried, because a container that starts or stops interrupts them
+DUMP_TRIES = 10  # a netlink dump is interrupted if a container starts or stops meanwhile, and is retried
 SCOPE_LINK, RTN_UNICAST = 253, 1  # linux/rtnetlink.h
-# IPv6 flags temporary, deprecated and tentative; for IPv4, the first bit means "secondary".
+# The IPv6 address flags temporary, deprecated and tentative. Not for IPv4, where 0x01 means "secondary".
 IFA_F_UNSTABLE = 0x61
 
 
@@ -50,7 +50,7 @@ def host_network() -> Iterator["HostNetwork"]:
 
 
 class HostNetwork:
-    """Queries on a pyroute2.IPRoute."""
+    """Reads interfaces, addresses and routes through a pyroute2.IPRoute."""
 
     def __init__(self, ip: Any) -> None:
         self._ip = ip

@@ -27,7 +27,7 @@ from meshctl.setup.token import Token, address_and_port, decode, encode, from_da
 
 CONFIG_DIR = "/etc/meshd"
 STATE_DIR = "/var/lib/meshd"  # the daemon's default, which init and join keep
-BOOT_COPY = "/run/meshd/state"  # a copy that restores an emptied STATE_DIR while containers are attached
+BOOT_COPY = "/run/meshd/state"  # the daemon's copy of STATE_DIR, from which it restores lost files
 VXLAN_PORT = 4789  # the daemon's default, which init keeps
 SEEN_WITHIN_S = 30.0
 LOOK_EVERY_S = 0.2
@@ -90,7 +90,7 @@ def init(invocation: Invocation, /, config_dir: Path, port: int | None, **own: s
         write_new(config_dir, configuration(config_dir, made._replace(seeds=()), port, **own))
         try:
             started = start(config_dir)
-        except Failed as error:  # the code is not stored, so a second init cannot show it
+        except Failed as error:  # the operator code is lost now: it was neither printed nor stored
             error.hint += "\nonce meshd is running, get an operator code: meshctl key operator --replace"
             raise
         _warn_of_loopback(address)
@@ -160,7 +160,7 @@ def join(
 
 
 def seed(address: str, port: int | None) -> str:
-    """Format an address and port as a seed."""
+    """Format ADDRESS:PORT, with an IPv6 address in brackets. The port defaults to GOSSIP_PORT."""
     return f"[{address}]:{port or GOSSIP_PORT}" if ":" in address else f"{address}:{port or GOSSIP_PORT}"
 
 
@@ -182,7 +182,7 @@ def _token_again(client: Client, existing: ExistingConfig) -> Token:
 
 
 def _check_advertise(advertise: str | None, *others: str) -> None:
-    """Raise WrongUsage if ``advertise`` is unusable, or if none of ``others`` is in its IP family."""
+    """Raise WrongUsage unless --advertise is a usable address with the IP version of one of ``others``."""
     if advertise is None:
         return
     ip = ipaddress.ip_address(advertise)
@@ -198,9 +198,9 @@ def _check_advertise(advertise: str | None, *others: str) -> None:
 
 
 def _check_state(directory: Path, key: str) -> None:
-    """Raise Failed if another cluster's state is left on this host, since the daemon would use its keyring.
+    """Raise Failed if STATE_DIR is left from another cluster, because the daemon would use the keys in it.
 
-    If there is a configuration file too, the error is left to ``write_new``.
+    The check is skipped if meshd.toml exists, because ``write_new`` then reports a better error.
     """
     if directory.absolute() != Path(CONFIG_DIR) or os.path.exists(directory / "meshd.toml"):
         return
@@ -236,7 +236,7 @@ def _warn_of_others(own: ChosenAddress, directory: Path) -> None:
 def start(directory: Path) -> bool:
     """Start the daemon through systemd or the lab, and return whether that was possible.
 
-    Neither can start a daemon whose configuration is outside the default directory.
+    Both use the configuration in /etc/meshd, so nothing is started for any other ``directory``.
     """
     if directory.absolute() != Path(CONFIG_DIR):
         return False
@@ -257,7 +257,7 @@ def _start_command(directory: Path) -> str:
 
 
 def _described(directory: Path, started: bool) -> dict[str, Any]:
-    """Return the JSON output that describes the files. ``start`` is null if the daemon was started."""
+    """Return the JSON output shared by init and join. "start" is the command to run, or null if started."""
     return {
         "config": str(directory.absolute() / "meshd.toml"),
         "keyring": str(directory.absolute() / "keyring"),
@@ -277,8 +277,8 @@ def _lines(directory: Path, started: bool, *, new: bool) -> list[str]:
 def _check_invited(client: Client, given: Token) -> None:
     """Raise Failed if the cluster has refused the token.
 
-    If the ring key is signed by an operator's key that the daemon does not trust yet, make it trust the key
-    named in the token.
+    Also, if the daemon reports that it does not trust the operator key that signed the ring key, tell it to
+    trust the operator key in the token.
     """
     for line in client.get("status").get("health") or ():
         if line.startswith("the token "):
@@ -295,11 +295,11 @@ def _heard_since(member: dict[str, Any], since: float) -> bool:
 def _wait_for_others(
     client: Client, given: Token, started: bool, existing: ExistingConfig | None
 ) -> list[str]:
-    """Wait until another member is alive, and return the names of all live members.
+    """Wait until another member is alive, and return the names of the other live members.
 
-    Returns [] immediately if no daemon was started and none answers. It also does not wait if this host was
-    already in the cluster with this key (``existing``), and either knows other members or was the first.
-    Raises Failed after SEEN_WITHIN_S.
+    Raises Failed after SEEN_WITHIN_S. There is no wait if no daemon was started and none answers. Nor is
+    there one if the join repeats an earlier one with the same key, provided that this host already knows
+    other members or created the cluster.
     """
     until = time.monotonic() + SEEN_WITHIN_S
     while True:

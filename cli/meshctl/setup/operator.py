@@ -1,4 +1,4 @@
-"""The operator code (24 letters and digits, stored on no host) and the Ed25519 key derived from it."""
+"""The operator code, a 24-character secret that authorises expelling a host, and its Ed25519 key."""
 
 import base64
 import hashlib

@@ -70,7 +70,7 @@ def of_first_host(bind: str | None) -> ChosenAddress:
 
 
 def check_join(seeds: Sequence[str], bind: str | None, port: int) -> None:
-    """Raise Failed if this host and the seeds could not reach each other. ``port`` is our gossip port."""
+    """Raise Failed unless this host and the token's hosts can reach each other. ``port`` is our own port."""
     places = [address_and_port(seed) for seed in seeds]
     with host_network() as host:
         addresses = host.addresses()
@@ -93,7 +93,7 @@ def check_join(seeds: Sequence[str], bind: str | None, port: int) -> None:
 
 
 def _check_family(bind: str, families: set[int], addresses: Sequence[Address], host: HostNetwork) -> None:
-    """Raise Failed if ``bind`` does not belong to this host, or is of a different family than the seeds."""
+    """Raise Failed if --bind is not local, or has none of the IP versions (``families``) of the seeds."""
     if is_interface(bind):
         own = {each.at.version for each in _on(bind, host.interfaces(), addresses)}
     else:

@@ -32,7 +32,10 @@ def reachable(path: Path) -> bool:
 
 
 def words(trees: Iterable[Path]) -> list[str]:
-    """Build the arguments for ``SHOW``: each private directory, followed by its needed subtrees and ``/``."""
+    """Build the arguments for the script ``SHOW`` that make ``trees`` accessible.
+
+    For example, /root/venv gives ["/root", "/root/venv", "/"]: the private parent, its trees, an end marker.
+    """
     needed: dict[Path, list[Path]] = {}
     for tree in dict.fromkeys(each.resolve() for each in trees):
         if (closed := _outermost(tree)) is not None:

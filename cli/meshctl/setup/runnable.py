@@ -1,7 +1,8 @@
-"""Checks that the systemd unit, with its own user and its sandbox, can run a Python installation.
+"""Checks that meshd.service, which is unprivileged and sandboxed, can run a Python installation.
 
-`make install` runs this file with the chosen interpreter before it creates the virtual environment, so it
-imports only the standard library and its sibling private_paths.py."""
+`make install` runs this file with the chosen interpreter before it creates the virtual environment. So it
+imports only the standard library and its sibling private_paths.py.
+"""
 
 import os
 import sys
@@ -21,9 +22,10 @@ def interpreter_files() -> list[Path]:
 
 
 def obstacle(*files: Path, sandboxed: bool = True) -> str:
-    """Say why the unit cannot use one of ``files``; return "" if it can use all of them.
+    """Say why meshd.service cannot use one of ``files``; return "" if it can use all of them.
 
-    Set ``sandboxed`` if systemd runs the daemon, in which case temporary directories are hidden too."""
+    Set ``sandboxed`` if systemd runs the daemon, in which case temporary directories are hidden too.
+    """
     hidden = [Path(folder) for folder in (*HOMES, *(TEMPORARY if sandboxed else ()))]
     for file in filter(Path.exists, files):
         for path in _symlink_chain(file):

@@ -11,7 +11,7 @@ UNIT = "meshd"
 UNITS = ("meshd.service", "meshd.socket", "meshd-cni.socket", "meshd-docker.socket", "meshd-dns.socket")
 BOOTED = Path("/run/systemd/system")  # exists only if systemd is the init system: sd_booted(3)
 EXIT_LEFT = 10  # the daemon's exit status after leaving; also in meshd.service
-# Time for the daemon to exit after a leave: it answers peers for a second, then flushes to disk.
+# Timeout for the daemon to exit after `meshctl leave`. It first answers peers for a second and syncs to disk.
 LEAVING_S = 15.0
 CALL_S = 120.0  # timeout for a command; longer than systemd's default start timeout of 90 s
 
@@ -22,7 +22,7 @@ def runs() -> bool:
 
 
 def is_active(unit: str) -> bool:
-    """Return whether a unit runs. Neither the unit nor systemd need exist."""
+    """Return whether a systemd unit is active; False if the unit or systemctl does not exist."""
     command = ["systemctl", "is-active", "--quiet", unit]
     try:
         return subprocess.run(command, capture_output=True, check=False).returncode == 0

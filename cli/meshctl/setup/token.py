@@ -1,9 +1,9 @@
 """Encodes and decodes join tokens.
 
 A token is ``meshd1.`` followed by the base64url encoding of compact JSON and the first 4 bytes of that JSON's
-SHA-256. It holds everything that a host needs to find and join a cluster: seeds, the primary key and the
-cluster's IPv6 pools. Anyone with the token has the key, so the checksum only guards against accidental
-damage, such as a lost character or a wrapped line.
+SHA-256. It holds everything that a host needs to join: the addresses of some members (seeds), the ring key
+and the cluster's IPv6 pools. The checksum only detects accidents, such as a lost character. It adds no
+security, since anyone with the token has the key.
 """
 
 import base64
@@ -29,7 +29,7 @@ HEX = re.compile(r"([0-9a-f]{64})?")
 KEY_ID = re.compile(r"[0-9a-f]{4}")
 SEEDS_MAX = 16
 TOKEN_MAX_CHARACTERS = 4096
-TEXT_MAX_BYTES = 4 * TOKEN_MAX_CHARACTERS  # leaves room for text that was copied with the token
+TEXT_MAX_BYTES = 4 * TOKEN_MAX_CHARACTERS  # input limit; users may paste other text along with the token
 HYPHENS = {"\u2010": "-", "\u2011": "-", "\u2212": "-", "\u2013": "--", "\u2014": "--"}
 UTF_16 = (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
 AGAIN = "copy the whole token, as `meshctl token` or `meshctl init` printed it"
@@ -42,12 +42,12 @@ class Token(NamedTuple):
     key: str  # KEYID:BASE64
     v6: tuple[str, ...] = ()  # the cluster's IPv6 pools, as CIDRs
     operator: str = ""  # the operator's public key in hex, or ""
-    secret: str = ""  # the cluster's secret in hex, or "" if it is derived from ``key``
+    secret: str = ""  # a key, in hex, that survives ring key rotations; "" if it is derived from ``key``
     former: tuple[str, ...] = ()  # earlier operator keys that have signed expulsions
 
     @property
     def cluster_secret(self) -> str:
-        """The cluster's secret in hex: ``secret``, or else derived from the key as in meshd/wire/keys.py."""
+        """The key that survives ring key rotations: ``secret``, or derived as in meshd/wire/keys.py."""
         extracted = hmac.digest(bytes(KEY_BYTES), base64.b64decode(self.key.partition(":")[2]), "sha256")
         return self.secret or hmac.digest(extracted, b"meshd/1 cluster\1", "sha256").hex()
 
@@ -76,7 +76,7 @@ def read(stream: TextIO) -> Token:
     raw = b""
     while len(raw) <= TEXT_MAX_BYTES and (line := stream.buffer.readline(TEXT_MAX_BYTES)):
         raw += line
-        if raw.startswith(UTF_16):  # UTF-16 comes from a file, not a terminal, so reading on cannot block
+        if raw.startswith(UTF_16):  # only files are in UTF-16, so reading to the end cannot block
             return decode((raw + stream.buffer.read(TEXT_MAX_BYTES)).decode("utf-16", "replace"))
         if raw.strip() and not line.strip():
             break
@@ -116,12 +116,12 @@ def _find(text: str) -> tuple[bytes, str]:
     if start[0].lower() != PREFIX:
         raise WrongUsage(f"the token is from another version of meshd: {start[0][:-1]}", "upgrade meshd here")
     end = 0
-    for at, word in enumerate(words, start=1):  # the checksum shows at which word the token ends
+    for at, word in enumerate(words, start=1):  # add words to the token until its checksum matches
         end += len(word)
         encoded = joined[start.end() : end].partition(".")[0]
         if len(encoded) > TOKEN_MAX_CHARACTERS:
             break
-        for read_as in (encoded, encoded.rstrip("_-")):  # a chat may add _emphasis_ marks
+        for read_as in (encoded, encoded.rstrip("_-")):  # chat programs may wrap the token in _underscores_
             if read_as and (body := _unsealed(read_as)) is not None:
                 return body, " ".join(words[at:])
     raise WrongUsage("the token is damaged: its checksum does not match", AGAIN)
@@ -150,7 +150,7 @@ def _unsealed(encoded: str) -> bytes | None:
     except binascii.Error:
         return None
     body, check = raw[:-CHECK_BYTES], raw[-CHECK_BYTES:]
-    # Re-encode as well, because a change in the last character's padding bits does not affect the bytes.
+    # Compare the re-encoded text too: base64 decoding ignores some bits of the last character.
     whole = check == _sum(body) and base64.urlsafe_b64encode(raw).decode().rstrip("=") == encoded
     return body if whole else None
 

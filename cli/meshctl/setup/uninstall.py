@@ -120,8 +120,7 @@ def _stop() -> None:
 def _remove(root: Path, places: Iterable[str]) -> list[Path]:
     """Remove files and directories under ``root``, and return those that existed. Raises Failed.
 
-    A symlink is removed without following it, because it may point outside an image. A mount point is
-    emptied.
+    Symlinks are not followed, because they may point outside ``root``. A mount point is only emptied.
     """
     removed = []
     path = root
@@ -132,7 +131,7 @@ def _remove(root: Path, places: Iterable[str]) -> list[Path]:
                 if path.is_dir():
                     warn(f"{path} was a symbolic link: the contents of {path.readlink()} were kept")
                 path.unlink()
-            # Since Python 3.12, is_mount() is also true for a file on overlayfs.
+            # is_dir() is needed because since Python 3.12, is_mount() can be true for a file on overlayfs.
             elif path.is_dir() and path.is_mount():
                 for inside in path.iterdir():
                     shutil.rmtree(inside) if inside.is_dir() and not inside.is_symlink() else inside.unlink()
