@@ -2,7 +2,7 @@
 
 meshd owns:
 
-* devices that carry its mark,
+* devices whose alias carries meshd's mark,
 * on those devices, the FDB and neighbour entries that rows.py describes, and the addresses and routes that
   have meshd's protocol number,
 * nexthops that earlier versions created,
@@ -48,13 +48,13 @@ def dump(
 ) -> Dump:
     """Read all of meshd's objects from the kernel. Raises KernelError.
 
-    ``mark`` is names.cluster_mark. ``text`` is the desired ruleset, by which a restarted daemon recognises
-    its own tables (nft.py). ``fdb`` yields the buffers of the FDB dump; another thread is still receiving
-    them (prefetch.py), so they are consumed last. For ``expected``, see Namespace.dump.
+    ``mark`` identifies this cluster in device aliases. ``text`` is the desired nftables ruleset, by which a
+    restarted daemon recognises its own tables (nft.py). ``fdb`` yields the buffers of the FDB dump while
+    another thread is still receiving them (prefetch.py). For ``expected``, see Namespace.dump.
     """
     found = Dump(ours=Kernel())
     ours = _links(link, mark, container_devices, found)
-    # Skip an operator's LAN bridge: its addresses are the host's.
+    # Skip bridges that have the host's NICs as ports: their addresses belong to the host, not to meshd.
     devices = {index: seen for index, seen in ours.items() if not names.is_lan_bridge(seen.alias)}
     _addresses(link, devices, found)
     _routes(link, devices, found)
@@ -92,13 +92,13 @@ def _links(
         value = linkdump.to_container_device(seen, mark) or linkdump.to_link(
             seen, by_index.get(seen.master), by_index.get(seen.peer)
         )
-        # This macvlan or ipvlan device is not in its container yet, so it must be found and deleted by its
-        # name on the host.
+        # A macvlan or ipvlan device that has not been moved into its container yet is listed under its
+        # current name, so that it can be deleted by that name.
         if value is not None and value.name != seen.name:
             value = msgspec.structs.replace(value, name=seen.name)
         if seen.kind == "vlan":
-            # VLAN devices are not reconciled: attach creates one, and it is deleted with its last user
-            # (endpoints/lan.py).
+            # The reconciler leaves VLAN devices alone. An attach creates one, and endpoints/lan.py deletes it
+            # when nothing uses it any more.
             ours[seen.ifindex] = seen
         elif value is not None:
             ours[seen.ifindex] = seen
@@ -135,10 +135,10 @@ def _addresses(link: netlink.Netlink, devices: Mapping[int, LinkInfo], found: Du
 
 
 def _routes(link: netlink.Netlink, devices: Mapping[int, LinkInfo], found: Dump) -> None:
-    """Read the routes through our host-side devices, and the routes for the name server's replies.
+    """Read our routes from the host to containers, including those for the name server's replies.
 
-    A table is dumped only if a device exists that could have such routes, because a routing daemon may have
-    installed a million others.
+    A routing table is dumped only if we have a device that could have routes in it, because a routing daemon
+    may have filled the table with a million routes.
     """
     own = (names.SHIM, names.HOST)
     shims = {index: seen.name for index, seen in devices.items() if seen.name.startswith(own)}
@@ -156,12 +156,12 @@ def _routes(link: netlink.Netlink, devices: Mapping[int, LinkInfo], found: Dump)
             if route.protocol == ROUTE_PROTOCOL:
                 prefix = 0 if route.prefix == 8 * len(route.ip) else route.prefix
                 found.ours.routes[Route(name, route.ip, route.source, prefix, table)] = None
-            elif route.protocol != hostroutes.RTPROT_KERNEL:  # the kernel adds the route to a device's prefix
+            elif route.protocol != hostroutes.RTPROT_KERNEL:  # skip the kernel's own route to the subnet
                 _foreign(found, "route", f"{text_ip(route.ip)}/{route.prefix} dev {name}")
 
 
 def _gateway_routes(link: netlink.Netlink, metric: int, found: Dump) -> None:
-    """Read the routes to other hosts' ipvlan endpoints (plan/lanroutes.py), filtered by protocol."""
+    """Read our routes to other hosts' ipvlan endpoints (plan/lanroutes.py)."""
     for family in _FAMILIES:
         for route in hostroutes.read(link, family, protocol=ROUTE_PROTOCOL):
             device = found.devices.get(route.devices[0]) if route.devices else None
@@ -172,14 +172,14 @@ def _gateway_routes(link: netlink.Netlink, metric: int, found: Dump) -> None:
 def _fdb(
     chunks: Iterable[bytes], devices: Mapping[int, LinkInfo], expected_on: Mapping[str, Kernel], found: Dump
 ) -> None:
-    """Classify FDB entries as ours or foreign. The flags that mark ours depend on the device (rows.py)."""
+    """Add the dumped FDB entries to ``found``, as ours or as foreign according to their flags (rows.py)."""
     fdb = found.ours.fdb
     own_macs = {device.mac for device in devices.values()}
     on = {index: (device.name, device.kind) for index, device in devices.items()}
     for key, target, row in fdbdump.read(chunks, on):
         if target is not None and key not in fdb:
-            # Flood entries (those with ``key.to``) can repeat a key, so they are not checked against the
-            # expected entries here.
+            # A flood entry (``key.to`` is set) can be listed twice. It always goes into ``fdb``, even if it
+            # is expected, so that the duplicate is noticed.
             expected = None if key.to else expected_on.get(key.dev)
             if expected is None or not _cross_off(expected.fdb, key, target):
                 fdb[key] = target
@@ -190,7 +190,6 @@ def _fdb(
 
 
 def _cross_off(expected: dict[K, V], key: K, value: V) -> bool:
-    """Remove ``key`` from ``expected`` if it has the expected value, and return whether it did."""
     if expected.get(key) != value:
         return False
     del expected[key]

@@ -51,10 +51,10 @@ RUN_ROWS = 200
 Each FDB entry of a VXLAN device needs per-CPU memory. The kernel keeps enough ready for a few hundred entries
 and refills it between sends. With 1,000 in one send, each entry takes four times as long.
 """
-# Entries per system call in a bulk write. Even if all fail, their errors (1 KiB each) fit the receive buffer.
+# Entries per system call in a bulk write. Even if all fail, the errors (1 KiB each) fit the socket's buffer.
 PACKED_ROWS = 10 * RUN_ROWS
-# From this many FDB entries in one write to a device, the socket filter drops their change events,
-# because reading each event would cost the event loop 5 us.
+# While this many FDB entries or more are written to one device, a socket filter drops the kernel's events for
+# them. Reading each event would cost the event loop 5 us.
 FILLED_ROWS = 10_000
 
 Failures = list[tuple[Op, KernelError]]
@@ -124,7 +124,7 @@ class Applier:
         return failures
 
     def _release_link_local(self, ops: Sequence[Op]) -> None:
-        """Free the link-local addresses claimed by the endpoints and networks that ``ops`` removed."""
+        """Free the link-local addresses of the endpoints and networks that ``ops`` removed."""
         elements = [op.key for op in ops if type(op) is DelElement]
         macs = [op.key.mac for op in ops if type(op) is DelFdb]
         if (elements or macs) and (claimants := self._firewall.learned("claimants")):
@@ -133,7 +133,7 @@ class Applier:
     def _alone(
         self, kind: type, ops: Sequence[Any], peers: Mapping[str, PeerSpec] | None
     ) -> list[KernelError | None]:
-        """Apply ops on devices or the firewall, which are not batched through MESSAGES."""
+        """Apply ops that change devices or the firewall, and return each op's error or None."""
         if kind is PutLink:
             return self._links.ensure([op.link for op in ops], peers)
         if kind is DelLink:
@@ -162,7 +162,7 @@ class Applier:
         return None
 
     def _change_elements(self, kind: type, ops: Sequence[Any]) -> None:
-        """Add or delete set elements in one transaction, then delete conntrack entries they invalidate."""
+        """Add or delete nftables set elements atomically, then delete the conntrack entries left stale."""
         puts = {op.key: op.value for op in ops} if kind is PutElement else {}
         gone = {} if puts else {op.key: b"" for op in ops}
         self._firewall.change(puts, gone)
@@ -174,7 +174,7 @@ class Applier:
             self._conntrack.forget(recreated(whole), self._local)
 
     def _rows(self, groups: Groups, failures: Failures, there: Set[str]) -> None:
-        """Apply ops on entries, addresses and routes in batches. ``there`` names devices known to exist."""
+        """Apply FDB, neighbour, address and route ops in batches. ``there`` names devices known to exist."""
         if not groups:
             return
         devices = [[] if kind is DelNexthop else [op.key.dev for op in group] for kind, group in groups]
@@ -208,13 +208,13 @@ class Applier:
             self._replace(taken, index, failures)
 
     def _delete_unmarked(self, addrs: Sequence[Addr], index: Index) -> None:
-        """Delete other programs' copies of addresses that are about to be added with our protocol."""
+        """Delete those ``addrs`` that another program has added, so that we can add them as our own."""
         with contextlib.suppress(KernelError):  # on failure, the next reconciliation retries
             ops = [DelAddr(addr) for addr in addresses.unmarked(self._netlink, addrs, index)]
             self._netlink.transact(self._noted(DelAddr, ops, index))
 
     def _in_bulk(self, ops: Sequence[Any], failures: Failures, there: Set[str]) -> None:
-        """Apply PutRows ops. Entries that the kernel refuses are retried as single ops, to report why."""
+        """Write FDB and neighbour entries in bulk. Retry refused entries as separate ops, to report why."""
         for kind, keys, values in (columns for op in ops for columns in op.columns()):
             devices = {key.dev for key in keys}
             index = self._links.indices([*devices], there)
@@ -267,9 +267,10 @@ class Applier:
             self._echoes.run(key.where, True, index[key.dev], run.macs, target.nhid or target.dst)
 
     def _replace(self, ops: list[PutFdb], index: Index, failures: Failures) -> None:
-        """Overwrite existing entries in VXLAN devices' own (``self``) FDBs.
+        """Overwrite existing entries in the FDBs of VXLAN devices.
 
-        An entry that uses a nexthop or lacks our mark is deleted first; rows.put_fdb explains why.
+        An old entry that uses a nexthop, or is not flagged as ours, is deleted first. The VXLAN driver would
+        otherwise report success without replacing it.
         """
         messages: list[bytes] = []
         owner: list[int] = []

@@ -88,8 +88,8 @@ class Namespace:
     def dump(self, cluster_mark: str, firewall: str = "", *, expected: Iterable[Kernel] = ()) -> Dump:
         """Read our kernel objects, and report foreign ones. Raises KernelError.
 
-        ``cluster_mark`` is names.cluster_mark. ``firewall`` is the ruleset text that our tables should have
-        been created from.
+        ``cluster_mark`` identifies this cluster in device aliases. ``firewall`` is the ruleset text that our
+        tables should have been created from.
 
         An FDB or neighbour entry that matches ``expected`` is removed from ``expected`` and omitted from the
         result. Entries are thus compared while the kernel is still dumping, and only the differences take
@@ -178,7 +178,7 @@ class Namespace:
     def route_within(self, bridges: Set[str], ours: Set[str]) -> None:
         """Let the host route packets from each of ``bridges`` (internal networks) back into that bridge.
 
-        The routing rules that allow this are removed for the other bridges in ``ours``.
+        A bridge that is in ``ours`` but not in ``bridges`` loses the routing rule that allows this.
         """
         bridgerules.ensure(self._netlink, bridges, ours)
 

@@ -1,4 +1,4 @@
-"""Reads operators' bridges and their ports, and moves NICs into and out of them.
+"""Reads LAN bridges (which have the host's NICs as ports), and moves NICs into and out of them.
 
 plan/host/bridges.py decides which moves are allowed, and portmove.py carries them out.
 """
@@ -32,7 +32,7 @@ def described(seen: linkdump.LinkInfo, master: linkdump.LinkInfo | None) -> dict
 
 
 class Bridging:
-    """Manages the operator's bridges in one namespace, through one request socket."""
+    """Manages the bridges that an operator creates to connect the host's NICs, in one namespace."""
 
     def __init__(self, link: netlink.Netlink) -> None:
         self._netlink = link
@@ -50,12 +50,12 @@ class Bridging:
         )
 
     def sharing(self, index: int) -> list[Upper]:
-        """Return the macvlans and ipvlans on an ifindex, which prevent bridging it. Raises KernelError."""
+        """Return the macvlans and ipvlans on a NIC; with any, it cannot join a bridge. Raises KernelError."""
         kinds = (*uppers.MACVLANS, *uppers.IPVLANS)
         return [upper for upper in uppers.visible(self._netlink, index) if upper.kind in kinds]
 
     def dependent(self, index: int) -> Upper | None:
-        """Return a device that would be deleted with this ifindex. Raises KernelError."""
+        """Return a device that is stacked on the interface ``index``, if any. Raises KernelError."""
         return uppers.dependent(self._netlink, index)
 
     def _accepts_ra(self, index: int) -> bool:
@@ -97,10 +97,11 @@ class Bridging:
         portmove.join(self._netlink, card, target, move.mac, lost, queue=bridge.txqueuelen)
 
     def leave(self, move: Move) -> list[KernelError]:
-        """Remove a NIC from a bridge, and move its share of the bridge's configuration back to it.
+        """Remove a NIC from a bridge, and give the NIC its addresses and routes back from the bridge.
 
-        With ``move.restore``, also restore any configuration that the NIC had when it joined and that has
-        been lost since. Return the errors of the refused steps; all other steps are done. Raises KernelError.
+        With ``move.restore``, also restore configuration that the NIC had when it joined but that has been
+        lost since. A step that the kernel refuses does not stop the others; its error is returned. Raises
+        KernelError.
         """
         card, bridge = self._device(move.card), self._device(move.bridge)
         if card is None:
@@ -108,7 +109,8 @@ class Bridging:
         theirs, before = configuration.unpack(move.others), configuration.unpack(move.before)
         had = configuration.aged(configuration.unpack(move.configuration), move.elapsed_s)
         now = configuration.read(self._netlink, bridge.number) if bridge is not None else []
-        # The NIC takes what only it brought. The last port also takes what the bridge has gained since.
+        # The NIC gets back the addresses and routes that it brought to the bridge, unless another port
+        # brought them too. If it is the last port, it also gets those that were added to the bridge later.
         mine = configuration.keys(configuration.without(had, theirs))
         gained = configuration.keys([] if move.others else configuration.without(now, before))
         moving = [thing for thing in now if configuration.key(thing) in mine | gained]

@@ -41,7 +41,7 @@ RT_TABLE_LOCAL, RTN_LOCAL, RTM_F_CLONED, RTNH_F_ONLINK = 255, 2, 0x200, 4
 CLOCK_TICKS_A_S = 100  # USER_HZ, the unit of rta_expires
 
 NDA_IFINDEX, NDA_PROTOCOL = 8, 12
-NTF_ROUTER, NTF_KEPT = 0x80, 0x10 | 0x80  # NTF_KEPT, the flags that are copied: EXT_LEARNED, ROUTER
+NTF_ROUTER, NTF_KEPT = 0x80, 0x10 | 0x80  # NTF_KEPT: the neighbour flags to copy (EXT_LEARNED, ROUTER)
 NHA_OIF, NHA_GATEWAY, NHA_ENCAP_TYPE, NHA_ENCAP = 5, 6, 7, 8
 
 _U32 = struct.Struct("=I")
@@ -84,7 +84,7 @@ class ConfigItem(NamedTuple):
 
 
 def _dump(link: netlink.Netlink, kind: int, selection: bytes) -> Iterator[frames.Parsed]:
-    """Dump the items of one kind. The type of a dump request is that of the kind's NEW message plus 2."""
+    """Dump all items of one kind, given as its RTM_NEW* number. The matching RTM_GET* number is 2 higher."""
     return frames.parse(link.dump(frames.request(kind + 2, 0, selection)), kind, _HEADS[kind])
 
 
@@ -135,7 +135,7 @@ def _route(head: tuple[int, ...], said: dict[int, bytes], index: int) -> Iterato
         return
     hops = list(_hops(said[RTA_MULTIPATH]))
     ours = [hop for hop in hops if hop[2] == index]
-    # IPv4 has one route with all hops; IPv6 has one route per hop.
+    # A multipath route is a single route in IPv4, but a separate route per next hop in IPv6.
     for some in [hops] if ours and family == socket.AF_INET else [[hop] for hop in ours]:
         yield _thing(NEWROUTE, head, {**said, RTA_MULTIPATH: _pack_hops(some)})
 
@@ -222,8 +222,8 @@ def local_v6(link: netlink.Netlink, index: int) -> set[bytes]:
 def neighbours(link: netlink.Netlink, index: int) -> list[ConfigItem]:
     """Read the neighbours that the kernel has learned on a device. Raises KernelError.
 
-    They are returned in the state STALE, so that a device that gets a copy uses it at once and then
-    verifies it.
+    The entries get the state STALE. When they are copied to another device, the kernel then uses them at once
+    and verifies them afterwards.
     """
     found = []
     for (family, _, _, flags, kind), said in _neighbours_on(link, index, rows.NUD_ANSWERED):
@@ -262,8 +262,8 @@ def _put(thing: ConfigItem, source: Device, target: Device) -> bytes:
 def _put_address(thing: ConfigItem, source: Device, target: Device) -> bytes:
     """Pack a request that adds an address to ``target``.
 
-    IPv6 addresses skip duplicate address detection, which would take a second, unless it was still running on
-    ``source``.
+    An IPv6 address skips duplicate address detection, which would take a second. The exception is an address
+    whose detection had not finished on ``source``.
     """
     attrs = dict(thing.attrs)
     family, prefix, low_flags, scope, _ = thing.head
@@ -365,7 +365,7 @@ def _is_autoconf(address: ConfigItem) -> bool:
 
 
 def of(thing: ConfigItem, source: Device, target: Device) -> ConfigItem:
-    """Return an item with the ifindex of ``source`` replaced by that of ``target`` in its multipath hops."""
+    """Return an item in which the multipath next hops on the device ``source`` use ``target`` instead."""
     if not thing.get(RTA_MULTIPATH) or thing.kind != NEWROUTE or source.number == target.number:
         return thing
     attrs = dict(thing.attrs) | {RTA_MULTIPATH: _moved_hops(thing.get(RTA_MULTIPATH), source, target)}

@@ -1,13 +1,13 @@
 """Finds and deletes endpoints' macvlan and ipvlan devices inside containers, without entering them.
 
-The code calls these "container devices". When a device leaves our namespace, the kernel assigns its new
-namespace an id (nsid) in ours (net/core/dev.c, __dev_change_net_namespace). With that id, a process that has
-CAP_NET_ADMIN over the namespace can list its devices (IFLA_TARGET_NETNSID, Linux 5.0). Ours are recognised by
-their alias, even after a restart.
+The code calls these "container devices". When a device moves to another namespace, the kernel gives that
+namespace an id (nsid) that is valid in ours (net/core/dev.c, __dev_change_net_namespace). With the nsid and
+CAP_NET_ADMIN, the daemon can list that namespace's devices (IFLA_TARGET_NETNSID, Linux 5.0). It recognises
+its own devices by their alias, even after a restart.
 
-Dumping another namespace also assigns ids to the namespaces that its devices are linked to. If several hosts
-of a cluster share a kernel, as in a lab, they can therefore see each other's containers. A device is ours
-only if its parent is in our namespace.
+Listing another namespace's devices also assigns nsids to the namespaces that those devices are linked to. If
+several hosts of a cluster share a kernel, as in a lab, they can therefore see each other's containers. So a
+device counts as ours only if its parent interface is in our namespace.
 """
 
 import errno
@@ -20,7 +20,7 @@ from meshd.kernel.netlink import netlink
 
 
 def container_device_name(seen: LinkInfo) -> str | None:
-    """Return meshd's name for an endpoint's macvlan or ipvlan device (of any cluster), else None."""
+    """If a device is the macvlan or ipvlan of an endpoint in any cluster, return meshd's name for it."""
     link = linkdump.to_container_device(seen, seen.alias.split(":")[1]) if linkdump.marked(seen) else None
     return None if link is None else link.name
 
@@ -31,11 +31,11 @@ class ContainerDevices:
     def __init__(self, link: netlink.Netlink) -> None:
         self._netlink = link
         self._any = True
-        # The (nsid, ifindex) at which the last ``look`` found each device, by its name in the desired state.
+        # Maps meshd's name for each device to the (nsid, ifindex) at which the last ``look`` found it.
         self.found: dict[str, tuple[int, int]] = {}
 
     def expected(self) -> None:
-        """Record that a container device was created, so that ``look`` searches again."""
+        """Note that an endpoint's macvlan or ipvlan was created, so that ``look`` must search again."""
         self._any = True
 
     def look(self) -> list[LinkInfo]:
@@ -79,10 +79,9 @@ class ContainerDevices:
         return error if name in self.found else None
 
     def ends_at(self, pid: int, ifname: str, head: str) -> list[str]:
-        """Return the host end of the veth pair whose peer is ``ifname`` in the namespace of ``pid``.
+        """Find the veth ``ifname`` in the namespace of process ``pid``, and return its host end's name.
 
-        Only devices whose alias starts with ``head`` count. The list has at most one name. Raises
-        KernelError.
+        The list is empty unless the host end's alias starts with ``head``. Raises KernelError.
         """
         nsid = nsids.of_process(self._netlink, pid)
         ends = linkdump.read(self._netlink, linkdump.dump_request("veth"))
@@ -97,9 +96,9 @@ class ContainerDevices:
     def ended(self, ends: Mapping[str, int]) -> set[str]:
         """Return the devices in ``ends`` whose container is gone. Raises KernelError.
 
-        ``ends`` maps each container device to its parent's ifindex, and each veth's host end to 0. A
-        namespace that the kernel is still destroying counts as gone. A device that was deleted along with its
-        parent is not returned, because its container is still running.
+        ``ends`` maps the name of each macvlan or ipvlan to its parent's ifindex, and the name of each veth's
+        host end to 0. A namespace that the kernel is still destroying counts as gone. A device that was
+        deleted along with its parent is not returned, because its container is still running.
         """
         devices = linkdump.read(self._netlink)
         here = {seen.name: seen for seen in devices if seen.name in ends}
@@ -117,7 +116,7 @@ class ContainerDevices:
         return gone | {name for name in missing if name not in self.found and ends[name] in indices}
 
     def where(self, name: str) -> tuple[int, int] | None:
-        """Return a container device's (nsid, ifindex) from the last ``look``, or None if it moved."""
+        """Return the (nsid, ifindex) at which ``look`` found a device, or None if it is no longer there."""
         return self.found[name] if self._is_still(name) else None
 
     def _is_still(self, name: str) -> bool:

@@ -32,15 +32,18 @@ class Step(NamedTuple):
 
     inside: bool  # send the message in the container's namespace, not in the host's
     what: str  # the error text to report if the step fails
-    # The netlink request. An empty message tells the caller to enable IPv6 on the interface (runtimes disable
-    # it) or, if ``optional`` is set, to enable address announcements.
+    # The netlink request. If it is empty, the caller sets sysctls on the interface instead. For a required
+    # step it enables IPv6, which container runtimes disable. For an optional step it makes the kernel
+    # announce the interface's addresses to the LAN.
     message: bytes
-    index_at: int = 0  # where the caller inserts the ifindex from its latest link lookup; 0 for nowhere
-    namespace_at: int = 0  # where the caller inserts the namespace's file descriptor; 0 for nowhere
+    # The offset in ``message`` at which the caller writes the ifindex that it last looked up; 0 for none.
+    index_at: int = 0
+    # The offset in ``message`` at which the caller writes the namespace's file descriptor; 0 for none.
+    namespace_at: int = 0
     optional: bool = False  # a failure is ignored
 
     def record(self) -> tuple[bytes, bytes]:
-        """Return the step's kind and data, as the sender reads them (cli/meshcni/plugin.py, plumb)."""
+        """Encode the step as (kind, data) for the process that runs it (cli/meshcni/plugin.py, plumb)."""
         required, optional = (b"i", b"t") if self.message else (b"d", b"g")
         kind = b"h" if not self.inside else optional if self.optional else required
         words = self.what.encode()
@@ -66,12 +69,13 @@ class Default(NamedTuple):
 
 
 class ContainerState(NamedTuple):
-    """The state that the caller found in the container's namespace."""
+    """The interfaces and routes that the CNI executable or `meshctl attach` found in a container."""
 
-    ifindex: int  # of the requested interface, or 0 if it does not exist
+    ifindex: int  # the ifindex of the interface being attached, or 0 if it does not exist
     mac: bytes
     up: bool
-    addresses: frozenset[tuple[bytes, int]]  # of the requested interface, as (packed address, prefix length)
+    # The addresses of the interface being attached, as (packed address, prefix length).
+    addresses: frozenset[tuple[bytes, int]]
     defaults: tuple[Default, ...]  # all default routes in the main table
     interfaces: Mapping[bytes, int]  # maps every packed address in the namespace to its ifindex
 
@@ -121,8 +125,8 @@ def plumb(
         what = f"{made} cannot be moved into the namespace as {ifname}"
         steps += [Step(False, what, linkdump.get_request(made)), _move(what, ifname, mtu)]
     steps.append(Step(True, f"{ifname} cannot be found in the namespace", linkdump.get_request(ifname)))
-    # Have a macvlan or ipvlan device announce its addresses, or other machines on the LAN keep the MAC that
-    # they cached for those addresses earlier.
+    # Make a macvlan or ipvlan device announce its addresses. Otherwise, machines on the LAN keep sending to
+    # the MAC of the addresses' previous owner.
     if made.startswith(names.CONTAINER_DEVICE):
         steps.append(Step(True, "", b"", optional=True))
     if any(len(ip) == 16 for ip, _ in addrs):
@@ -158,7 +162,7 @@ def shape(host_if: str, ifname: str, ingress: tuple[int, int], egress: tuple[int
 
 
 def _link(flags: int, more: bytes) -> bytes:
-    """Pack a link change. The caller fills in the ifindex, unless ``more`` names the link."""
+    """Pack an RTM_NEWLINK request with ifindex 0, to be filled in later unless ``more`` names the link."""
     return frames.request(RTM_NEWLINK, frames.ACK, linkdump.IFINFOMSG.pack(0, 0, 0, flags, flags) + more)
 
 
@@ -180,8 +184,8 @@ def ways_out(
 ) -> list[Step]:
     """Return the steps that set up source routing for the endpoint's addresses (plan/source_routing.py).
 
-    Unless ``always`` is set, that is done only if the container can send through several interfaces.
-    ``routes`` are the routes that the function ``plumb`` adds.
+    The steps are needed only if the container can send through several interfaces; ``always`` forces them.
+    ``routes`` are the routes that the new interface is about to get.
     """
     steps: list[Step] = []
     for version in (4, 6):
@@ -193,7 +197,7 @@ def ways_out(
 
 
 def _is_way_out(version: int, routes: Sequence[Route], there: ContainerState) -> bool:
-    """Return whether the container's preferred default route uses the requested interface."""
+    """Return whether the container's preferred default route uses the interface being attached."""
     family = socket.AF_INET if version == 4 else socket.AF_INET6
     defaults = [
         (each.metric, each.ifindex == there.ifindex) for each in there.defaults if each.family == family

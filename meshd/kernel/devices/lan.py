@@ -1,4 +1,4 @@
-"""Creates, finds and deletes macvlan, ipvlan and VLAN devices. endpoints/lan.py decides which to have."""
+"""Creates, finds and deletes macvlan, ipvlan and VLAN devices for endpoints/lan.py."""
 
 import errno
 from collections.abc import Sequence
@@ -16,7 +16,7 @@ from meshd.plan import names
 from meshd.plan.host.parents import Parent, Upper, missing_feature
 from meshd.plan.objects import Addr
 
-LINK_LOCAL_S = 60  # a temporary link-local address expires after this, in case the daemon dies first
+LINK_LOCAL_S = 60  # lifetime of a temporary link-local address, in case the daemon dies before removing it
 VLAN_HINTS = {
     errno.EEXIST: "this VLAN is in use in another network namespace: move it back, or use another VLAN",
     errno.EOPNOTSUPP: (
@@ -45,7 +45,7 @@ class Lan:
         self._container_devices = container_devices
 
     def parent(self, name: str | None) -> Parent:
-        """Read the named device, or with None the default route's. Raises Unavailable, KernelError."""
+        """Read the interface ``name``; None means the default route's. Raises Unavailable, KernelError."""
         return parents.read_parent(self._netlink, name)
 
     def supports(self, kind: str) -> bool:
@@ -85,11 +85,11 @@ class Lan:
         return KernelError(what, hint, errno=error.errno)
 
     def ipvlan_on(self, parent: int) -> Upper | None:
-        """Return an existing ipvlan on ``parent``; a new ipvlan would set its mode. Raises KernelError."""
+        """Return an ipvlan that already exists on the interface ``parent``, if any. Raises KernelError."""
         return uppers.ipvlan_on(self._netlink, parent)
 
     def dependent(self, index: int) -> Upper | None:
-        """Return a device that would be deleted with this ifindex. Raises KernelError."""
+        """Return a device that is stacked on the interface ``index``, if any. Raises KernelError."""
         return uppers.dependent(self._netlink, index)
 
     def add_link_local(self, index: int, ip: bytes) -> None:
@@ -113,7 +113,7 @@ class Lan:
             raise KernelError(f"vlan device {name}", hint, errno=error.errno, words=error.words) from None
 
     def vlans(self, mark: str) -> dict[str, str]:
-        """Map the names of our VLAN sub-interfaces to their aliases. ``mark`` is names.cluster_mark."""
+        """Map the names of our VLAN devices to their aliases. ``mark`` identifies this cluster's aliases."""
         return {
             seen.name: seen.alias
             for seen in linkdump.read(self._netlink)

@@ -19,11 +19,11 @@ RTM_NEWLINK, RTM_DELLINK, RTM_GETLINK = 16, 17, 18
 IFF_UP, IFF_RUNNING, IFF_LOWER_UP = 0x1, 0x40, 0x10000
 IFLA_ADDRESS, IFLA_IFNAME, IFLA_MTU, IFLA_LINK, IFLA_MASTER, IFLA_PROTINFO = 1, 3, 4, 5, 10, 12
 IFLA_LINKINFO, IFLA_IFALIAS, IFLA_AF_SPEC, IFLA_EXT_MASK, IFLA_LINK_NETNSID = 18, 20, 26, 29, 37
-IFLA_TXQLEN, IFLA_PROP_LIST = 13, 52  # the only properties in that list are alternative names
+IFLA_TXQLEN, IFLA_PROP_LIST = 13, 52  # IFLA_PROP_LIST holds only a device's alternative names
 IFLA_INFO_KIND, IFLA_INFO_DATA, IFLA_INFO_SLAVE_KIND, IFLA_INFO_SLAVE_DATA = 1, 2, 4, 5
 IFLA_VXLAN_ID, IFLA_VXLAN_LOCAL, IFLA_VXLAN_PORT, IFLA_VXLAN_LOCAL6 = 1, 4, 15, 17
 AF_INET, AF_INET6, IFLA_INET_CONF = 2, 10, 1
-IPV4_DEVCONF_ROUTE_LOCALNET = 26  # linux/ip.h; settings count from 1, so this is array element 25
+IPV4_DEVCONF_ROUTE_LOCALNET = 26  # from linux/ip.h; numbering starts at 1, so its array index is 25
 NARROW = {8: 2, 18: 2, 19: 1}
 """The IPv4 sysctls that a device gets if Link.narrow is set, as IPV4_DEVCONF_* -> value.
 
@@ -34,15 +34,15 @@ answering ARP on every device for all of the host's addresses.
 ACCEPT_LOCAL = {8: 2, 23: 1}
 """The sysctls for a device with Link.accept_local: accept_local, and the loose rp_filter that it needs."""
 
-QUIET = {6: 0}  # the sysctl for a device with Link.quiet: send_redirects off
+QUIET = {6: 0}  # sets the sysctl send_redirects (number 6) to 0, on devices that have Link.quiet
 
-NETFILTER_FLAGS = (36, 37)  # Link.netfilter: IFLA_BR_NF_CALL_IPTABLES and IFLA_BR_NF_CALL_IP6TABLES
+NETFILTER_FLAGS = (36, 37)  # for Link.netfilter: IFLA_BR_NF_CALL_IPTABLES and IFLA_BR_NF_CALL_IP6TABLES
 
 OUR_KINDS = ("bridge", "vxlan", "veth", "macvlan", "ipvlan")
 
 _U16 = struct.Struct("=H")
 _S32 = struct.Struct("=i")
-# LinkInfo.nsid of a device whose peer is in this namespace. -1 is taken: the kernel uses it for "no nsid".
+# The value of LinkInfo.nsid if the device's peer is in this namespace. The kernel uses -1 for "no nsid".
 NOT_ELSEWHERE = -2
 IFINFOMSG = struct.Struct("=BxHiII")  # family, device type, ifindex, flags, change
 _BODY = frames.HEADER_BYTES + IFINFOMSG.size
@@ -112,7 +112,7 @@ class LinkInfo(NamedTuple):
 
     @property
     def localnet(self) -> bool:
-        """Return whether this is a bridge or the host's own device, and has route_localnet on."""
+        """Return whether route_localnet is on. Only bridges and the host's overlay interfaces count."""
         on = self.knob(IPV4_DEVCONF_ROUTE_LOCALNET) != 0
         return on and (self.kind == "bridge" or self.name.startswith(names.HOST))
 
@@ -200,7 +200,7 @@ def read(link: netlink.Netlink, request: bytes = b"") -> list[LinkInfo]:
 
 
 def alias_bytes(head: str) -> bytes:
-    """Return a byte string that occurs in a device's message only if its alias starts with ``head``."""
+    """Return bytes to search for in a raw link message, to test whether its alias starts with ``head``."""
     return _U16.pack(IFLA_IFALIAS) + head.encode()
 
 
@@ -235,7 +235,8 @@ def to_link(seen: LinkInfo, master: str | None, parent: str | None = None) -> Li
     if seen.port is not None:
         flags = {field: frames.number(seen.port.get(at)) == 1 for field, at in PORT_FLAGS.items()}
         if PORT_FLAGS["locked"] not in seen.port:  # before Linux 5.18
-            # This kernel lacks the flag. Report the desired value, or the reconciler would retry for ever.
+            # This kernel has no "locked" port flag. Report the value that we want, or the reconciler would
+            # try to set it for ever.
             flags["locked"] = seen.kind == "vxlan"
         port = Port(**flags)
     return Link(

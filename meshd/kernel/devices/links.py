@@ -1,7 +1,7 @@
 """Creates, adjusts and deletes devices.
 
-If a later step of creating a device fails, the device is deleted again, because without its alias it would
-not be recognised as ours.
+Creating a device takes several requests. If one fails, the device is deleted again, because it may lack the
+alias by which meshd recognises its own devices.
 """
 
 import errno
@@ -62,15 +62,16 @@ class Links:
     def passes(self, port: str, bridge: str) -> bool:
         """Return whether a bridge and its port are ready to forward frames; True if there is no such port.
 
-        The kernel handles a new carrier in a work queue (net/core/link_watch.c), and drops all frames until
-        then. Since Linux 6.8, looking up a device runs that work first (rtnl_getlink). Raises KernelError.
+        After a port gains its carrier, the kernel drops all frames until a work queue has handled the change
+        (net/core/link_watch.c). Since Linux 6.8, looking up the device, as this method does, runs that work
+        at once (rtnl_getlink). Raises KernelError.
         """
         found = self._get([port, bridge])
         as_port = found[port].port if port in found else None
         if as_port is None:
             return True
         if not found[port].flags & linkdump.IFF_LOWER_UP:
-            return False  # no carrier yet; a new port reports "forwarding" until link_watch has run
+            return False  # no carrier yet, even if the new port's state already says "forwarding"
         state = frames.number(as_port.get(linkdump.IFLA_BRPORT_STATE))
         return state == linkdump.BR_STATE_FORWARDING and bridge in found and found[bridge].running
 
@@ -91,10 +92,10 @@ class Links:
         return [errors.get(link) for link in links]
 
     def delete(self, wanted: Sequence[str]) -> list[KernelError | None]:
-        """Delete devices. A missing device counts as success, and one without our mark is refused."""
+        """Delete devices. A missing device counts as success; one without meshd's alias is an error."""
         found = self._get(wanted)
         outcome: list[KernelError | None] = [None] * len(wanted)
-        doomed: dict[int, int] = {}  # place in outcome -> ifindex
+        doomed: dict[int, int] = {}  # maps a position in ``outcome`` to the ifindex to delete
         for i, name in enumerate(wanted):
             seen = found.get(name)
             if seen is None:
@@ -116,7 +117,8 @@ class Links:
         for start in range(0, len(indices), LINKS_DELETED_TOGETHER):
             some = indices[start : start + LINKS_DELETED_TOGETHER]
             if len(some) > 1:
-                # Pick a random group number: any other device in that group would be deleted too.
+                # Deleting a device group deletes all its members, so pick a random group number that no other
+                # device is likely to have.
                 group = secrets.randbits(31) | 1 << 30
                 member = linkwrite.in_group(group)
                 together = [linkwrite.change(member, index) for index in some]
@@ -148,7 +150,7 @@ class Links:
     def _ensure_turn(
         self, links: Sequence[Link], peers: Mapping[str, PeerSpec]
     ) -> Iterator[tuple[Link, KernelError | None]]:
-        """Run one phase of ``ensure``. Yield each new or failed device with its error, if any."""
+        """Create or adjust independent devices. Yield each new or failed one with its error, if any."""
         found = self._get([link.name for link in links] + [link.parent for link in links if link.parent])
         masters = {name: self._netlink.index_of(name) for name in {link.master for link in links} if name}
         todo: list[tuple[Link, int, list[bytes]]] = []  # each device, its master's ifindex and its requests
@@ -174,8 +176,8 @@ class Links:
                 continue
             error = self._made(link.name, own)
             if error is not None and link.vxlan is not None and error.errno in _UNKNOWN_ATTRIBUTE:
-                # Linux before 5.1 may refuse the don't-fragment setting, so retry without it. The routes'
-                # path MTU then limits the packet size.
+                # Linux before 5.1 may refuse VXLAN's don't-fragment setting, so retry without it. The kernel
+                # then limits the packet size by the path MTU of the underlay route.
                 again = linkwrite.create(link, master, inet6=self._inet6, df=False)
                 error = self._made(link.name, self._netlink.transact(again))
             yield link, error
@@ -218,7 +220,6 @@ class Links:
         return {name: linkdump.parse(answer) for name, answer in self._ask(wanted).items()}
 
     def _ask(self, wanted: Sequence[str]) -> dict[str, bytes]:
-        """Look up devices by name, and return the raw answers for those that exist."""
         distinct = list(dict.fromkeys(wanted))
         found: dict[str, bytes] = {}
         answers = self._netlink.get([*map(linkdump.get_request, distinct)])
@@ -231,9 +232,10 @@ class Links:
 
 
 def _sends(devices: Iterable[list[bytes]]) -> Iterator[list[bytes]]:
-    """Combine the requests of several devices into sends, keeping each device's requests together.
+    """Group requests into batches of one send each, never splitting the requests of one device.
 
-    The kernel completes a send even if we are killed, so no device is left without its mark.
+    The kernel completes a send even if the daemon is killed. So a device is never created without also
+    getting the alias that marks it as ours.
     """
     send, size = list[bytes](), 0
     for requests in devices:
@@ -249,7 +251,7 @@ def _sends(devices: Iterable[list[bytes]]) -> Iterator[list[bytes]]:
 def _objection(link: Link, seen: LinkInfo | None, parent: int) -> KernelError | None:
     """Return the reason why a device can be neither created nor adjusted, or None.
 
-    ``parent`` is the ifindex of the parent that it should have.
+    ``parent`` is the ifindex of the parent interface that the device should have.
     """
     if seen is None:
         made_here = link.kind != "veth" or (link.peer and link.master)

@@ -42,8 +42,9 @@ def create(link: Link, master: int, *, inet6: bool, df: bool = True, parent: int
     ``master`` is its bridge's ifindex or 0, and ``parent`` is the ifindex of a macvlan's parent. ``inet6``
     says whether the kernel has IPv6. ``df`` sets the don't-fragment bit on VXLAN packets.
     """
-    # A bridge follows its ports' MTU until its own is changed (net/bridge/br_if.c, br_mtu_auto_adjust). It is
-    # therefore created one byte off and then corrected, without dropping below IPv6's minimum MTU.
+    # A bridge copies its ports' MTU until its own MTU has been changed once (net/bridge/br_if.c,
+    # br_mtu_auto_adjust). So create it with an MTU that is off by one, and then set the right one. At IPv6's
+    # minimum MTU, add one instead of subtracting, which would disable IPv6.
     mtu = link.mtu
     if link.kind == "bridge" and mtu:
         mtu += 1 if mtu == MTU_MIN_V6 else -1
@@ -97,7 +98,7 @@ def new_device(
 def adjust(link: Link, seen: linkdump.LinkInfo, master: int, *, inet6: bool) -> list[bytes]:
     """Pack the requests that make an existing device match ``link``.
 
-    The master is set first, because port flags are handled by the bridge.
+    The device is added to its bridge first, because only a bridge port accepts port flags.
     """
     first = b""
     if seen.master != master:
@@ -108,7 +109,8 @@ def adjust(link: Link, seen: linkdump.LinkInfo, master: int, *, inet6: bool) -> 
         first += frames.attribute(linkdump.IFLA_LINKINFO, _info("vxlan", _local(link.vxlan)))
     messages = [change(first, seen.ifindex)] if first else []
     if inet6 and not seen.inet6 and link.mtu >= MTU_MIN_V6:
-        # A larger MTU re-enables IPv6. Set the device down first, or it would get a link-local address.
+        # Raising the MTU to 1,280 or more re-enables IPv6. Set the device down for that, or the kernel would
+        # give it a link-local address.
         messages.append(change(sized(link.mtu), seen.ifindex, up=False))
     messages += _settle(link, seen.ifindex, inet6 and (seen.inet6 or link.mtu > 0))
     if link.localnet != seen.localnet:
@@ -201,7 +203,6 @@ def _bridge(*, netfilter: bool) -> bytes:
 
 
 def _info(kind: str, data: bytes) -> bytes:
-    """Pack a device's kind and the attributes that are specific to it, for IFLA_LINKINFO."""
     specific = frames.attribute(linkdump.IFLA_INFO_DATA, data) if data else b""
     return frames.string(linkdump.IFLA_INFO_KIND, kind) + specific
 
@@ -214,10 +215,9 @@ def _inet(name: str, knobs: Mapping[int, int]) -> bytes:
 
 
 def _data(link: Link, df: bool) -> bytes:
-    """Pack the attributes that are specific to a device's kind."""
     if link.kind == "bridge":
-        # Turn off the default VLAN, with which the kernel stores every FDB entry twice. An operator's own
-        # bridge keeps it, because it may be needed there.
+        # Turn off the default VLAN, which makes the kernel store every FDB entry twice. A LAN bridge keeps
+        # the default VLAN, because the operator may need it.
         no_vlan = frames.attribute(IFLA_BR_VLAN_DEFAULT_PVID, bytes(2))
         return _NO_STP_OR_SNOOPING + (b"" if names.is_lan_bridge(link.alias) else no_vlan)
     if link.mode is not None:

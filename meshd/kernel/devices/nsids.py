@@ -24,7 +24,7 @@ def known(link: netlink.Netlink) -> list[int]:
 
 
 def devices(link: netlink.Netlink, nsid: int) -> list[linkdump.LinkInfo]:
-    """Read a namespace's devices; none if it was just destroyed, or belongs to another user namespace."""
+    """Read a namespace's devices. Return [] if it was just destroyed or is in another user namespace."""
     try:
         return linkdump.read(link, lanlinks.get_there(0, nsid))
     except KernelError:
@@ -32,7 +32,10 @@ def devices(link: netlink.Netlink, nsid: int) -> list[linkdump.LinkInfo]:
 
 
 def own(link: netlink.Netlink) -> int:
-    """Return this namespace's id for itself, which the kernel assigns when a dump first mentions it."""
+    """Return the nsid by which this namespace refers to itself.
+
+    The kernel assigns it when we first dump another namespace's device that is linked to one of ours.
+    """
     with link.namespace() as fd:
         return _get(link, frames.s32(NETNSA_FD, fd))
 

@@ -54,7 +54,7 @@ def _text(address: addresses.AddressInfo) -> str:
 
 
 def _find(devices: Collection[linkdump.LinkInfo], name: str) -> linkdump.LinkInfo | None:
-    """Find a device by name or alternative name. If enp3s0 is eth0, ``enp3s0.10`` also finds eth0.10."""
+    """Find a device by name or alternative name. If eth0 is also called enp3s0, enp3s0.10 finds eth0.10."""
     if found := linkdump.find(devices, name):
         return found
     vlan = vlan_of(name)
@@ -64,7 +64,7 @@ def _find(devices: Collection[linkdump.LinkInfo], name: str) -> linkdump.LinkInf
 
 
 def check_new_vlan(link: netlink.Netlink, name: str, parent: int, number: int) -> None:
-    """Raise Conflict if the interface ``parent``, or its bridge or bond, has this VLAN under any name."""
+    """Raise Conflict if VLAN ``number`` already has a device on ``parent``, or on its bridge or bond."""
     devices = linkdump.read(link)
     if other := _vlan_on(devices, parent, number):
         what = f"parent {name} exists on this host as {other.name}; nothing was changed"
@@ -94,7 +94,6 @@ def _solicits(held: Sequence[addresses.AddressInfo]) -> Literal["yes", "soon", "
 
 
 def _default_device(link: netlink.Netlink) -> int:
-    """Return the ifindex of the default route's device, or 0."""
     for family in (socket.AF_INET, socket.AF_INET6):
         routes = [route for route in hostroutes.read(link, family) if not route.prefix and route.devices]
         if routes:

@@ -1,16 +1,16 @@
 """Adds a NIC to a bridge or removes it again, moving the host's addresses and routes along in one batch.
 
-A port's addresses must move to the bridge, because the bridge receives all of the port's frames and IPv6 does
-not answer for a port's address. Connections survive because each address is added to the target before it is
-deleted from the source. The kernel completes a batch even if this process is killed.
+A port's addresses must move to the bridge, because the bridge receives all of the port's frames, and IPv6
+does not answer there for an address of the port. Each address is added to its new device before it is deleted
+from the old one, so connections survive. The kernel completes a batch even if this process is killed.
 
 Two kernel work queues would still cause packet loss:
 
 * A bridge that gets its first carrier sends nothing until a work queue has run, and an ARP request lost in
-  that time is repeated only after a second. Changing the bridge's txqueuelen activates it at once
-  (dev_qdisc_change_tx_queue_len, dev_activate). The known neighbours are also copied to it.
-* The local route of an IPv6 address is created by a work queue (addrconf_dad_work). IPv6 addresses are
-  therefore deleted from the source in a second batch, once they work on the target.
+  that time is repeated only after a second. So we change the bridge's txqueuelen, which activates it at once
+  (dev_qdisc_change_tx_queue_len, dev_activate), and copy the NIC's neighbour entries to the bridge.
+* The local route of an IPv6 address is created by a work queue (addrconf_dad_work). So we delete IPv6
+  addresses from the old device in a second batch, once they work on the new device.
 
 With both measures, 24 moves lost no ping at intervals of 5 ms. A busy machine may still lose a frame.
 """
@@ -33,7 +33,7 @@ BRIDGE_V6_SETTLE_STEP_S = 0.001
 _THERE = (errno.EEXIST,)
 _AWAY = (errno.ENOENT, errno.ESRCH, errno.EADDRNOTAVAIL, errno.ENODEV)
 _ANY = (*range(1, 134),)  # every Linux errno, for steps whose failure is harmless
-_LINK_STEPS, _LINK_STEPS_BYTES = 4, 1024  # the requests of a move that change the devices themselves
+_LINK_STEPS, _LINK_STEPS_BYTES = 4, 1024  # count and size of the requests that change a NIC and its bridge
 _NAMED_MAX = 4  # an error message lists at most this many addresses and routes
 
 _Step = tuple[bytes, tuple[int, ...], str]
@@ -51,8 +51,8 @@ def join(
 ) -> list[ConfigItem]:
     """Add a NIC to a bridge, move its configuration to the bridge, and return that configuration.
 
-    The bridge gets the address ``mac``. ``queue`` is the bridge's txqueuelen. ``lost`` is configuration to
-    restore, which disappeared when another program deleted the bridge.
+    The bridge gets the MAC address ``mac``. ``queue`` is the bridge's txqueuelen. ``lost`` holds addresses
+    and routes to restore, which disappeared when another program deleted the bridge.
 
     On failure, rolls the change back and raises KernelError, which names anything that could not be restored.
     """
@@ -94,9 +94,9 @@ def leave(
 ) -> list[KernelError]:
     """Remove a NIC from a bridge, and return the errors of any refused steps. All other steps are done.
 
-    The NIC gets ``moving``, its share of the bridge's configuration. It also gets ``lost``: configuration
-    that was read from it when it was the device ``source``, and that neither device has now. The bridge gets
-    the address ``mac``; ``bridge`` is None if it no longer exists.
+    The addresses and routes in ``moving`` move from the bridge to the NIC. Those in ``lost`` have disappeared
+    from both devices, and are restored on the NIC. ``source`` is the name and ifindex that the NIC had when
+    ``lost`` was saved. The bridge gets the MAC ``mac``; ``bridge`` is None if it no longer exists.
 
     Raises KernelError if the kernel cannot be queried at all.
     """
@@ -140,7 +140,7 @@ def _wait_for(link: netlink.Netlink, things: Sequence[ConfigItem], device: Devic
 
 
 def fits(things: Iterable[ConfigItem]) -> bool:
-    """Return whether a move fits one batch: an add and a delete for each item, plus the link changes."""
+    """Return whether all requests that move these items to another device fit into one netlink batch."""
     sizes = [2 * len(configuration.pack([thing])) + frames.HEADER_BYTES for thing in things]
     count, size = 2 * len(sizes) + _LINK_STEPS, sum(sizes) + _LINK_STEPS_BYTES
     return count <= config.NETLINK_BATCH and size <= config.NETLINK_BATCH_BYTES

@@ -3,9 +3,9 @@
 meshd checks for them before the two changes that would silently harm them: deleting an interface deletes its
 upper devices, and creating an ipvlan switches all ipvlans of that parent to the new one's mode.
 
-The kernel does not list upper devices across namespaces, so each namespace is searched. Some namespaces may
-be invisible to the daemon, so a trial request also checks whether the interface carries any macvlan or
-ipvlan.
+The kernel does not list upper devices across namespaces, so each namespace is searched. The daemon may not
+see every namespace. It therefore also asks the kernel to create a macvlan on the interface: the error reveals
+whether a macvlan or ipvlan is already there.
 """
 
 import errno
@@ -22,8 +22,8 @@ MACVLANS = ("macvlan", "macvtap")
 STACKED = (*IPVLANS, *MACVLANS, "vlan", "macsec")  # kinds whose IFLA_LINK is their lower device
 IFLA_VXLAN_LINK = 3
 
-# A device name for trial requests. The kernel checks the name last, so it runs all other checks but never
-# creates the device.
+# Used to test whether the kernel would create a device, without creating it. The kernel rejects this name
+# only after all its other checks have passed.
 INVALID_NAME = "m/trial"
 
 
@@ -39,7 +39,7 @@ def visible(link: netlink.Netlink, index: int) -> Iterator[Upper]:
 
 
 def ipvlan_on(link: netlink.Netlink, index: int) -> Upper | None:
-    """Return an existing ipvlan on this parent, whose mode a new ipvlan would set. Raises KernelError."""
+    """Return an ipvlan that already exists on the interface ``index``, if any. Raises KernelError."""
     parent = linkdump.get(link, "", index)
     if parent is None:
         return None
@@ -49,8 +49,8 @@ def ipvlan_on(link: netlink.Netlink, index: int) -> Upper | None:
         [lanlinks.new_container_device(INVALID_NAME, "macvlan", "bridge", index, 0, None)]
     )
     refusal = error.errno if error else 0
-    # EINVAL means that the parent has no ipvlan, unless it is a macvlan: then the trial request tested that
-    # macvlan's own parent.
+    # EINVAL means that the kernel only objected to the name, so the interface has no ipvlan. That does not
+    # hold if the interface is itself a macvlan, because the kernel then checks the device below it.
     if refusal == errno.EINVAL and parent.kind not in MACVLANS:
         return None
     hidden = Upper("ipvlan") if refusal == errno.EBUSY else None
@@ -60,8 +60,9 @@ def ipvlan_on(link: netlink.Netlink, index: int) -> Upper | None:
 def dependent(link: netlink.Netlink, index: int) -> Upper | None:
     """Return a device that would be deleted with this interface, if any. Raises KernelError.
 
-    Call this only just before deleting the interface: the check briefly creates a passthru macvlan on it,
-    which makes it drop frames."""
+    Call this only just before deleting the interface. The check briefly creates a passthru macvlan on the
+    interface, and the interface loses frames meanwhile.
+    """
     if found := next(visible(link, index), None):
         return found
     name = f"mt{secrets.token_hex(4)}"

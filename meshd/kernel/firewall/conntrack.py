@@ -1,8 +1,8 @@
 """Finds and deletes conntrack entries through ctnetlink. plan/changes/stale_flows.py decides which are stale.
 
 Normally the whole table is dumped, and only buffers that contain a relevant address or port are parsed. If
-there are many connections, the kernel filters the dumps (Linux 5.8; older kernels return everything). The
-filter is never given an IPv6 address, because the kernel inverts that match (ctnetlink_filter_match_tuple()
+there are many connections, we ask the kernel to filter the dump (Linux 5.8; older kernels return everything).
+We never filter by IPv6 address, because a kernel bug inverts that match (ctnetlink_filter_match_tuple()
 compares with !ipv6_addr_cmp()).
 
 Entries are deleted by original tuple and id, so a newer connection with the same tuple is not affected.
@@ -38,7 +38,7 @@ CTA_FILTER_ORIG_FLAGS, CTA_FILTER_REPLY_FLAGS = 1, 2
 FILTER_SRC, FILTER_DST, FILTER_PROTOCOL, FILTER_DST_PORT = 1 << 0, 1 << 1, 1 << 3, 1 << 5
 NEAR_BYTES = {4: 3, 16: 8}
 """The prefix length in bytes, by address length. Searching a dump for one prefix covers many addresses."""
-MARKS_MAX = 64  # with more addresses and ports than this to search for, parsing every buffer is faster
+MARKS_MAX = 64  # above this many addresses and ports, parsing a whole dump is faster than searching it
 CTA_PROTOINFO, CTA_PROTOINFO_TCP, CTA_PROTOINFO_TCP_STATE = 4, 1, 1
 TCP_OPEN = (b"\x02", b"\x03")  # TCP_CONNTRACK_SYN_RECV and TCP_CONNTRACK_ESTABLISHED
 
@@ -47,8 +47,6 @@ _Requests = list[tuple[bytes, Collection[bytes]]]
 
 
 class _Entry(NamedTuple):
-    """A conntrack entry."""
-
     tracked: ConntrackEntry
     family: int
     name: bytes  # the attributes that identify the entry in a delete request
@@ -107,7 +105,7 @@ class Conntrack:
         return len(deletes)
 
     def open_connections(self, ips: Set[bytes]) -> int:
-        """Count the open TCP connections that this host has translated to one of these addresses.
+        """Count the open TCP connections that this host has redirected by DNAT to one of these addresses.
 
         Raises KernelError.
         """
@@ -134,7 +132,7 @@ class Conntrack:
         return None if said is None else int.from_bytes(said, "big")
 
     def _dump(self, dump: bytes, marks: Collection[bytes]) -> Iterator[_Entry]:
-        """Run a dump, and yield the entries of each buffer that contains one of ``marks``."""
+        """Dump conntrack, and yield the entries of the buffers that contain any byte string in ``marks``."""
         chunks = netlink.dump_unless(self._socket(), dump, _ABSENT)
         relevant = (chunk for chunk in chunks if any(mark in chunk for mark in marks))
         for (family, _), said in frames.parse(relevant, SUBSYSTEM << 8 | IPCTNL_MSG_CT_NEW, NFGENMSG):
@@ -143,7 +141,10 @@ class Conntrack:
 
 
 def _requests(changed: FlowChanges, count: int | None) -> _Requests:
-    """Return dump requests that cover all possibly stale entries, each with the bytes to search for."""
+    """Return the dump requests that find all possibly stale entries.
+
+    Each comes with byte strings (addresses and ports). Only buffers that contain one of them need parsing.
+    """
     v4 = sorted(ip for ip in changed.given_up if len(ip) == 4)
     v6 = sorted(changed.given_up - set(v4))
     filters = len(changed.published) + 2 * len(v4) + bool(v6)
@@ -170,7 +171,7 @@ def _asked(tracked: ConntrackEntry) -> tuple[int, int]:
 
 
 def _few(marks: Collection[bytes]) -> Collection[bytes]:
-    """Return ``marks``, or one that every buffer contains if they are too many to search for."""
+    """Return the search strings ``marks`` or, if there are too many, b"", which matches every buffer."""
     return marks if len(marks) <= MARKS_MAX else (b"",)
 
 
@@ -188,7 +189,7 @@ def _to(one: Published) -> bytes:
 
 
 def _filtered(family: int, which: int, tuple_: bytes, flags: int) -> bytes:
-    """Pack a dump request for entries whose original or reply tuple matches in the fields ``flags``."""
+    """Pack a dump request for entries that match ``tuple_`` in the fields that ``flags`` selects."""
     of = CTA_FILTER_ORIG_FLAGS if which == CTA_TUPLE_ORIG else CTA_FILTER_REPLY_FLAGS
     body = nested(which, tuple_) + nested(CTA_FILTER, frames.u32(of, flags))
     return request(IPCTNL_MSG_CT_GET, family, body)

@@ -1,4 +1,4 @@
-"""Reads other programs' nftables tables, and the devices that containers' packets use. Blocking."""
+"""Reads other programs' nftables tables, and lists our bridges and the host's uplinks. All calls block."""
 
 import contextlib
 import errno
@@ -45,7 +45,8 @@ class Table:
         self._place = (family, name)
         self.chains: dict[str, list[dict[str, Any]]] = {}  # the rules that have been read, by chain
         self._complete = False
-        # nft 1.0.6 fails to list a table that has the flag ``owner``; ``rules`` then reads each chain.
+        # nft 1.0.6 cannot list a whole table that has the flag ``owner``. In that case, the method ``rules``
+        # reads its chains one at a time.
         with contextlib.suppress(KernelError):
             for rule in listing(echoes, "rule", "table", family, name):
                 self.chains.setdefault(rule["chain"], []).append(rule)
@@ -69,15 +70,15 @@ def is_owned(family: str, table: str) -> bool:
 
 
 class Sender(NamedTuple):
-    """The containers of one bridge and address family."""
+    """The containers on one bridge, as a source of IPv4 or IPv6 packets to evaluate firewall rules for."""
 
     bridge: str
     family: str  # ip or ip6
-    address: str = ""  # the gateway's address, representing the subnet; "" if unknown
+    address: str = ""  # the bridge's address, which stands in for the containers' addresses; "" if unknown
     outbound: bool = True  # whether the bridge's containers have a route out of their network
 
     def packet(self, **more: str) -> Packet:
-        """Describe the first packet of a connection from these containers. ``more``: further meta fields."""
+        """Describe a connection's first packet from these containers. ``more`` adds nft meta fields."""
         meta = {"iifname": self.bridge, "nfproto": "ipv4" if self.family == "ip" else "ipv6", **more}
         source = {f"{self.family} saddr": self.address} if self.address else {}
         return {"ct state": "new", **source, **{f"meta {key}": value for key, value in meta.items()}}

@@ -4,12 +4,15 @@ A chain is "shut" if it is a base chain on the forward hook (ip, ip6 or inet) an
 its last rule drops or rejects everything, as firewalld's does. An accept rule in our own tables cannot help,
 because a drop in any chain on the hook is final.
 
-Docker's FORWARD chain jumps to DOCKER-USER first and reserves that chain for other programs, so our rules go
-there if it exists. The rules have the form that iptables-nft writes: it shows a rule that it cannot parse as
-one that accepts everything, and would restore it as such. Other programs' rules are never changed.
+Docker's FORWARD chain first jumps to DOCKER-USER, which Docker reserves for other programs. Our rules go
+there if that chain exists. Other programs' rules are never changed.
 
-meshd cannot add rules to a table that its program owns (firewalld since 2.2). The operator has to allow
-containers' traffic there, so such a chain counts as shut only while it really drops their outbound packets.
+Our rules have the form that iptables-nft writes. If iptables-nft cannot parse a rule, it shows the rule as
+accepting everything, and would restore it that way.
+
+A program can lock its table with the flag ``owner``, as firewalld does since 2.2. meshd cannot add rules to
+such a table, so the operator has to allow containers' traffic there. A chain in a locked table counts as shut
+only while it really drops containers' outbound packets.
 """
 
 import errno
@@ -39,8 +42,8 @@ OWNED = "the chain drops containers' outbound traffic, and only the program that
 class ForwardAccepts:
     """Manages our accept rules in the forward chains of one namespace. Methods block.
 
-    ``generation`` returns the ruleset's generation (see Firewall). ``table`` is the name of our tables, which
-    marks our rules through their comment.
+    ``generation`` returns the kernel's counter of nftables transactions. ``table`` is the name of our own
+    tables. Each of our rules has that name in its comment.
     """
 
     def __init__(self, echoes: OwnEvents, generation: Callable[[], int | None], table: str) -> None:
@@ -106,7 +109,8 @@ class ForwardAccepts:
                     self._outranked = verdict.rule is not None and verdicts.tests_source(verdict.rule)
                 continue
             if place in docker:
-                # Report any rules that we added before DOCKER-USER existed, so that they are removed.
+                # Our rules now belong in DOCKER-USER. Report any that are still in the forward chain itself,
+                # so that the reconciler removes them.
                 found[base] = ForwardState(shut=False, accepts=self._accepts(rules))
                 base = ForwardChain(*place, DOCKER_USER)
                 rules = self._readable(base)
@@ -114,7 +118,7 @@ class ForwardAccepts:
         return {chain: state for chain, state in found.items() if state.shut or state.accepts}
 
     def _outbound_drop(self, chain: dict[str, Any]) -> verdicts.Verdict | None:
-        """Return the verdict if a chain drops some bridge's packets towards every uplink."""
+        """Return the chain's verdict if, for some bridge, it drops the packets to every uplink; else None."""
         table = foreign.Table(self._echoes, chain["family"], chain["table"])
         senders, uplinks = foreign.topology()
         for sender in senders:
@@ -125,7 +129,6 @@ class ForwardAccepts:
         return None
 
     def _owned(self, chain: ForwardChain) -> KernelError:
-        """Return the error for a chain in a table that another program owns."""
         if chain.table == remedies.FIREWALLD:
             remedy = remedies.trust_bridges(outranked=self._outranked)
             return KernelError(OWNED, errno=errno.EPERM, remedy=remedy)
@@ -148,10 +151,10 @@ class ForwardAccepts:
         return foreign.listing(self._echoes, "rule", "chain", chain.family, chain.table, chain.chain)
 
     def _place(self, rule: dict[str, Any]) -> tuple[str, str] | None:
-        """Return the match of a rule if it is one of our accept rules, else None.
+        """If a rule is one of our accept rules, return its match as ("iifname" or "oifname", pattern).
 
-        iptables-restore loses comments, so the rule itself is compared too. Another cluster's rules are
-        recognised by their comment.
+        Our rules are recognised by their content, because iptables-restore loses comments. A rule whose
+        comment names another meshd cluster is not ours.
         """
         said = [part for part in rule.get("expr", ()) if "counter" not in part and not _is_comment(part)]
         comment = rule.get("comment", "")
@@ -165,7 +168,7 @@ class ForwardAccepts:
         return next((place for place in known if place == (way, match.get("right"))), None)
 
     def _accepts(self, rules: list[dict[str, Any]]) -> int:
-        """Count our accept rules. If the count is right but the matches are not, add 1 to force a repair."""
+        """Count our accept rules. If the number is right but not the rules, add 1 to trigger a repair."""
         found = sorted(place for rule in rules if (place := self._place(rule)) is not None)
         wrong = len(found) == FORWARD_ACCEPTS and found != sorted(PLACES)
         return FORWARD_ACCEPTS + 1 if wrong else len(found)

@@ -1,10 +1,10 @@
 """Reads the tables of iptables-legacy, which nftables does not show.
 
-meshd never writes those tables, because the kernel accepts each only as a whole.
+meshd never writes those tables, because the kernel can only replace such a table as a whole.
 
-Reading an unused table would load its module, after which every packet would traverse it. The table is
-therefore read only if it is in use. The kernel's list of tables answers that exactly, but only root may read
-it. The fallback is to check whether the module is loaded; a kernel without modules has all tables built in.
+Reading an unused table would load its kernel module, after which every packet would traverse the table. So a
+table is read only if it is already in use. /proc/net lists the tables in use, but only root may read that
+list. Without it, a table counts as in use if its module is loaded, or if the kernel has no modules.
 
 Layouts: linux/netfilter/x_tables.h, linux/netfilter_ipv4/ip_tables.h, linux/netfilter_ipv6/ip6_tables.h.
 """
@@ -26,9 +26,9 @@ from meshd.plan.objects import ForwardChain, ForwardState
 
 TABLE, FORWARD, DOCKER_USER = "filter", "FORWARD", "DOCKER-USER"
 GET_INFO, GET_ENTRIES = 64, 65  # IPT_SO_GET_INFO, IPT_SO_GET_ENTRIES; IPv6's are the same
-EAGAIN_TRIES = 5  # EAGAIN means that the table was replaced between the two calls
+EAGAIN_TRIES = 5  # attempts to read a table; EAGAIN means that it was replaced while we read it
 NF_INET_LOCAL_IN, NF_INET_FORWARD = 1, 2
-DROP, RETURN = -1, -5  # verdicts of the standard target, like -2 for ACCEPT; values from 0 are jump offsets
+DROP, RETURN = -1, -5  # verdicts in a rule; -2 is ACCEPT, and 0 or more is the offset to jump to
 
 _INFO = struct.Struct("=32sI5I5III")
 _HEAD = struct.Struct("@32sI0Q")
@@ -81,7 +81,10 @@ class Rule(NamedTuple):
 
 
 def read() -> dict[ForwardChain, ForwardState]:
-    """Return the forward chains that drop our bridges' packets, with the iptables command as family."""
+    """Return the forward chains that drop our bridges' packets.
+
+    The ``family`` of each chain is "iptables-legacy" or "ip6tables-legacy".
+    """
     found = {}
     for family in FAMILIES:
         if (table := _table(family, NF_INET_FORWARD)) is not None:
@@ -94,7 +97,10 @@ def read() -> dict[ForwardChain, ForwardState]:
 
 
 def closed_input(bridge: str = "") -> list[str]:
-    """Return the programs whose INPUT chain drops the DNS queries from ``bridge``, by default from ours."""
+    """Return which of iptables-legacy and ip6tables-legacy drop DNS queries in their INPUT chain.
+
+    The queries come from ``bridge`` or, by default, from meshd's bridges.
+    """
     device = f"{bridge}\0" if bridge else names.BRIDGE
     closed = []
     for family, server in zip(FAMILIES, names.NAME_SERVERS, strict=True):
@@ -105,7 +111,7 @@ def closed_input(bridge: str = "") -> list[str]:
 
 
 def drop_counts() -> dict[tuple[str, str, str, int], int]:
-    """Return the packet count of each rule that drops, by program, table, chain and rule number.
+    """Return the packet count of each dropping rule, by (iptables command, table, chain, rule number).
 
     A chain's policy has the number 0.
     """
@@ -209,7 +215,7 @@ def _matches(entries: bytes, at: int, end: int) -> set[str]:
 
 
 def _extension(entries: bytes, at: int) -> tuple[str, int]:
-    """Return a target's name and verdict. The ERROR target that starts a chain includes the chain's name."""
+    """Return a rule's target and verdict. The marker that starts a user chain is named "ERROR <chain>"."""
     length, name, _ = _EXTENSION.unpack_from(entries, at)
     text = frames.text(name)
     if text == "ERROR":
@@ -218,9 +224,10 @@ def _extension(entries: bytes, at: int) -> tuple[str, int]:
 
 
 def _end(rules: dict[int, Rule], at: int, way: int, to: bytes = b"", device: str = names.BRIDGE) -> int:
-    """Return the verdict for a packet from (``way`` 0) or to (``way`` 1) a bridge, by default ours.
+    """Evaluate the chain at offset ``at`` for a packet on the bridge ``device``, and return the verdict.
 
-    Only rules that are certain to match are followed. ``to`` is the packed destination address, if known.
+    ``way`` is 0 for a packet from the bridge, and 1 for a packet to it. ``to`` is the packed destination
+    address, if known. Rules that are not certain to match are skipped.
     """
     while (rule := rules.get(at)) is not None:
         at = rule.next

@@ -1,6 +1,7 @@
-"""Makes this host's name server reachable: its addresses, its replies' routing rule and other firewalls.
+"""Makes this host's name server reachable from containers.
 
-Blocking; use one thread at a time. The redirect of the queries is a ruleset (meshd/dns/redirect.py).
+Adds the server's addresses, a routing rule for its replies, and accept rules in other firewalls. Calls block;
+use one thread at a time. meshd/dns/redirect.py redirects the queries to the server.
 """
 
 import functools
@@ -31,24 +32,25 @@ class OtherPort(NamedTuple):
 
 
 class NameServerAccess:
-    """Keeps the name server reachable in one namespace. ``generation`` is NftSocket.generation."""
+    """Keeps the name server reachable. ``generation`` returns the kernel's nftables change counter."""
 
     def __init__(self, generation: Callable[[], int | None], echoes: OwnEvents, link: Netlink) -> None:
         self._generation = generation
         self._echoes = echoes
         self._link = link
-        # The ``opens`` argument and the nftables generation when other firewalls were last checked.
+        # When other firewalls were last checked: (whether we were allowed to add rules, nftables
+        # generation). The check is repeated only when these change.
         self._checked: tuple[bool, int | None] | None = None
         self._inputs: queryaccepts.InputChains | None = None  # other firewalls' input chains, as last read
 
     def open(self, *, opens: bool = True, reply_rule: bool = True) -> None:
         """Make the server reachable, and restore any address or rule that was removed.
 
-        ``opens``: whether accept rules may be added to other firewalls. Raises KernelError, also if another
-        firewall would drop the queries.
+        ``opens`` allows adding accept rules to other firewalls. ``reply_rule`` adds the routing rule for
+        replies into networks without a default route. That rule is optional because the host's first routing
+        rule slows every route lookup until the next boot.
 
-        ``reply_rule``: whether to add the routing rule for replies into networks without a default route.
-        It is added on demand, because the first such rule slows every route lookup until the next boot.
+        Raises KernelError, also if another firewall would drop the queries.
         """
         if self._checked != (opens, self._generation()):
             try:
@@ -62,10 +64,11 @@ class NameServerAccess:
             self._link.transact(_rules(rules.RTM_NEWRULE))
 
     def other_ports(self, veths: Set[str]) -> dict[OtherPort, list[str]]:
-        """Find the ports of other bridges that lead into the same namespace as some of our ``veths``.
+        """Find where the containers behind our ``veths`` are also attached to other programs' bridges.
 
-        Return those veths for each port. A bridge is left out if a firewall would drop its redirected
-        queries, and so are all bridges unless ``open`` has succeeded. Raises KernelError.
+        Maps each such bridge port to our veths into the same container. A bridge is left out if a firewall
+        would drop the DNS queries that we redirect from it. The result is empty until ``open`` has succeeded.
+        Raises KernelError.
         """
         if self._inputs is None:
             return {}

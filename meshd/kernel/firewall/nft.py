@@ -1,10 +1,11 @@
 """Manages our nftables tables: nft(8) creates them as a whole, and netlink changes their set elements.
 
-To recognise its rules, even after a restart, the daemon "seals" them. It adds an empty chain whose name holds
-two hashes: one of the ruleset text, and one of nft's listing of the result. As long as the listing has that
-hash, the rules are unchanged. The hash excludes handles, counters and elements; elements are compared
-individually. The tables are read again only when the ruleset's generation shows that another program has
-committed a change.
+To recognise its rules even after a restart, the daemon adds an empty chain, the "seal". The chain's name
+holds two hashes: one of the ruleset text, and one of nft's listing of the tables that the text created. While
+the listing still has that hash, the rules are unchanged. The hash excludes handles, counters and set
+elements; elements are compared individually.
+
+The tables are read again only when the kernel's transaction counter shows a change by another program.
 """
 
 import errno
@@ -83,8 +84,8 @@ class Firewall:
     def sibling(self, name: str, sets: Mapping[str, SetSpec]) -> "Firewall":
         """Return the manager of a feature's tables. It shares this object's socket.
 
-        When a feature's tables are replaced, they keep the set elements that their rules have added. Even the
-        largest change to them is one transaction.
+        Unlike the main tables, a feature's tables keep the set elements that packets have added when the
+        tables are replaced. And a change to their elements is a single transaction, however large it is.
         """
         return Firewall(self._echoes, f"{self.table}_{name}", sets, self.socket)
 
@@ -97,10 +98,10 @@ class Firewall:
         return self._epoch == self.socket.epoch()
 
     def current(self, candidate: str = "") -> tuple[str, Elements]:
-        """Return the text that the tables were created from, and their elements. Raises KernelError.
+        """Return the ruleset text that our tables were created from, and their set elements.
 
-        The text is "" if there are no tables. It is UNKNOWN if the rules were modified, or were created
-        neither by this process nor from ``candidate``.
+        The text is "" if there are no tables. It is UNKNOWN if another program has modified the rules, or if
+        they match neither the text that we last wrote nor ``candidate``. Raises KernelError.
         """
         epoch = self.socket.epoch()
         if epoch == self._epoch:
@@ -125,7 +126,7 @@ class Firewall:
         return self._read(self.table, sets)
 
     def learned(self, name: str) -> Elements:
-        """Return the elements that the rules have added to a set. Raises KernelError."""
+        """Return the elements that rules have added to a dynamic set at run time. Raises KernelError."""
         return self._read(self.table, [name])
 
     def usage(self, name: str) -> dict[Element, Usage]:
@@ -134,7 +135,7 @@ class Firewall:
         return dict(each for chunk in chunks for each in nftelements.parse_usage(name, chunk))
 
     def unlearn(self, elements: Iterable[Element]) -> None:
-        """Delete elements that the rules have added. Errors are ignored: they mean that the table is gone."""
+        """Delete elements from dynamic sets. Errors are ignored, because they mean that the table is gone."""
         self.socket.commit(nftelements.delete(self.table, dict.fromkeys(elements, b""), self._sets))
 
     def set(self, text: str, elements: Mapping[Element, bytes] | None = None) -> bool:
@@ -170,7 +171,6 @@ class Firewall:
             self._replace(self._text, have)
 
     def _commit(self, gone: Elements, new: Elements) -> list[KernelError]:
-        """Delete and then add elements, and return the errors."""
         table, sets = self.table, self._sets
         messages = [*nftelements.delete(table, gone, sets), *nftelements.put(table, new, sets)]
         if not self._of_feature or fits_one_batch(messages):
@@ -222,9 +222,9 @@ class Firewall:
         return sorted(found, key=lambda family: (family != "inet", family))
 
     def _listing(self, families: list[str]) -> tuple[str, tuple[str, str] | None]:
-        """Return the hash of the tables' listing without elements, and the two hashes in the seal.
+        """Return the current hash of the tables' listing, and the two hashes that were stored at creation.
 
-        The seal is the empty chain that ``_replace`` adds. Its hashes are None if it is missing.
+        The stored hashes are in the name of an empty chain that ``_replace`` adds; None if that is missing.
         """
         seal: tuple[str, str] | None = None
         kept: list[Any] = []
@@ -244,12 +244,11 @@ class Firewall:
         return _hash(json.dumps(kept, sort_keys=True)), seal
 
     def _read(self, table: str, sets: Sequence[str]) -> Elements:
-        """Return the elements of those ``sets`` that exist."""
         chunks = ((name, chunk) for name in sets for chunk in self._dump(table, name))
         return dict(each for name, chunk in chunks for each in nftelements.parse(name, chunk))
 
     def _dump(self, table: str, name: str) -> list[bytes]:
-        """Dump a set, if it exists. The names that earlier versions gave their sets lack the prefix."""
+        """Dump a set, if it exists. Also try its name without PREFIX, which earlier versions used."""
         for prefix in (PREFIX, ""):
             request = nftelements.dump_request(self._sets[name].family, table, prefix + name)
             if chunks := self.socket.dump(request, {errno.ENOENT}):

@@ -12,7 +12,7 @@ from meshd.kernel.netlink import frames
 from meshd.plan.elements import PREFIX, SETS, Element, SetSpec, Usage
 
 NFT_ELEMENTS_A_MESSAGE = 500
-_LIST_BYTES = 65_000  # limit for one message's elements: they form one attribute, whose length has 16 bits
+_LIST_BYTES = 65_000  # the most element bytes per message, because an attribute's length has 16 bits
 _ELEMENT_BYTES = 96  # the most that an element needs besides its key: attribute headers, and 64 bytes of data
 
 SUBSYSTEM = 10  # NFNL_SUBSYS_NFTABLES
@@ -41,7 +41,7 @@ def request(kind: int, family: str = "", body: bytes = b"", flags: int = 0) -> b
 def begin(generation: int | None = None) -> bytes:
     """Pack the message that opens a batch.
 
-    If ``generation`` is given and the ruleset has another, the kernel refuses the batch with ERESTART.
+    If ``generation`` is given and the ruleset has changed since then, the batch fails with ERESTART.
     """
     meant = b"" if generation is None else frames.attribute(NFNL_BATCH_GENID, generation.to_bytes(4, "big"))
     return frames.request(NFNL_MSG_BATCH_BEGIN, 0, NFGENMSG.pack(0, SUBSYSTEM) + meant)

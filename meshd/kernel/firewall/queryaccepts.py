@@ -23,9 +23,11 @@ InputChains = list[tuple[foreign.Table, dict[str, Any]]]
 
 
 def allow(echoes: OwnEvents, *, write: bool) -> InputChains:
-    """Insert the accept rules where they are needed, or with ``write`` false remove them. Return the chains.
+    """Add accept rules for DNS queries to other firewalls, and return those firewalls' input chains.
 
-    Raises KernelError if a firewall still drops the queries. Its remedy has the commands to run."""
+    If ``write`` is false, our rules are removed instead. Raises KernelError if a firewall still drops the
+    queries; the error's ``remedy`` has the commands that the operator should run.
+    """
     problems = [
         (f"{program} {DROPS}", remedies.iptables_accept_queries(program)) for program in legacy.closed_input()
     ]
@@ -45,7 +47,7 @@ def allow(echoes: OwnEvents, *, write: bool) -> InputChains:
 
 
 def accepted(inputs: InputChains, senders: Sequence[foreign.Sender]) -> bool:
-    """Predict whether all firewalls accept the queries from a bridge for which meshd adds no rule."""
+    """Predict whether all firewalls accept DNS queries from another program's bridge, without our rules."""
     return not any(map(legacy.closed_input, {each.bridge for each in senders})) and all(
         _passes(table, chain, sender.family, [sender])
         for table, chain in inputs
@@ -57,7 +59,10 @@ def accepted(inputs: InputChains, senders: Sequence[foreign.Sender]) -> bool:
 def _open(
     echoes: OwnEvents, table: foreign.Table, chain: dict[str, Any], neighbours: list[str], *, write: bool
 ) -> list[tuple[str, str]]:
-    """Update one input chain. Return a description and a command for each family that it still drops."""
+    """Add or remove our accept rules in one input chain.
+
+    For each address family whose queries are still dropped, return the problem and a command that fixes it.
+    """
     place = ForwardChain(chain["family"], chain["table"], chain["name"])
     own, what = table.rules(place.chain), f"chain {place} {DROPS}"
     ours = [rule for rule in own if rule.get("comment") == COMMENT]
@@ -67,8 +72,8 @@ def _open(
     for rules in table.chains.values():
         rules[:] = [rule for rule in rules if rule.get("comment") != COMMENT]
 
-    # Skip a family if a rule already names the server's address: assume that the rule accepts the queries,
-    # even if its other conditions cannot be evaluated.
+    # If a rule already mentions the name server's IPv4 or IPv6 address, assume that it accepts those queries,
+    # even if we cannot evaluate its other conditions. Only the other address families need a rule.
     families = [
         family
         for family, server in SERVERS.items()

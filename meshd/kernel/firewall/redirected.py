@@ -1,4 +1,4 @@
-"""Finds the server that a redirected DNS query was addressed to, and reports that server as unreachable.
+"""Looks up the original destination of redirected DNS queries, and sends ICMP errors for such queries.
 
 Neither operation blocks, so both run on the event loop. Layouts: linux/netfilter/nfnetlink_conntrack.h.
 """
@@ -69,7 +69,7 @@ class Flows:
 
 
 def _request(family: int, protocol: int, local: Any) -> tuple[bytes, bytes, bytes]:
-    """Pack a conntrack lookup in three pieces. The caller puts the peer's address and port between them."""
+    """Pack a conntrack lookup in three pieces, with gaps for the DNS client's address and port."""
     ip = socket.inet_pton(family, local[0])
     size = len(ip)
     ips = attribute(ct.CTA_IP_SRC[size], ip) + attribute(ct.CTA_IP_DST[size], bytes(size))
@@ -83,10 +83,11 @@ def _request(family: int, protocol: int, local: Any) -> tuple[bytes, bytes, byte
 
 
 def send_unreachable(flow: Flow) -> bool:
-    """Send a container the ICMP error that it would have received for its query. Return whether that worked.
+    """Send a container an ICMP error saying that the DNS server it queried is unreachable.
 
-    The daemon may not open raw sockets. It sends an empty datagram with the query's addresses and ports
-    instead, which the redirect table rejects. The kernel then addresses the ICMP error to the container.
+    The daemon may not open raw sockets, so it sends an empty datagram with the query's addresses and ports. A
+    rule in our nftables table rejects that datagram, and the kernel sends the ICMP error to its apparent
+    source, the container. Return whether that worked.
     """
     family = socket.AF_INET6 if ":" in flow.client else socket.AF_INET
     kind = socket.SOCK_DGRAM | socket.SOCK_NONBLOCK

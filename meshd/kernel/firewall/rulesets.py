@@ -24,7 +24,7 @@ class RulesetTables:
         # Set elements that were in the kernel at start-up and that the feature has not asked for yet. None
         # until they have been read.
         self._inherited: Elements | None = None if ruleset.from_records else {}
-        self._written = False  # whether the last write succeeded, so that the kernel had the wanted state
+        self._written = False  # whether the last write to the tables succeeded
         # Set if ``findings`` saw that another program changed the ruleset; the next write then compares the
         # tables in full.
         self._doubted = False

@@ -3,9 +3,9 @@
 CAP_NET_ADMIN is enough: a neighbour entry with NTF_USE makes the kernel send an ARP request or a neighbour
 solicitation.
 
-Probes are sent on the parent interface. The new device has no address, so a probe from it would pair the
-host's address with the new device's MAC, and neighbours would then send the host's traffic to that MAC
-(net/ipv4/arp.c, arp_process).
+Probes are sent from the parent interface, not from the endpoint's new macvlan. The macvlan has no address
+yet, so its probe would carry the host's address with the macvlan's MAC. Neighbours would then send the host's
+traffic to that MAC (net/ipv4/arp.c, arp_process).
 """
 
 import errno
@@ -28,8 +28,8 @@ def use(index: int, ip: bytes) -> bytes:
 def ask(link: netlink.Netlink, index: int, ips: Sequence[bytes]) -> dict[bytes, bytes]:
     """Send one probe for each packed address on the device ``index``. Raises KernelError.
 
-    Cached neighbour entries are deleted first. Addresses with a permanent entry are not probed, but returned
-    in the same form as from ``answers``.
+    Cached neighbour entries are deleted first. An address with a permanent entry is not probed; the result
+    maps each such address to its MAC.
     """
     fixed = forget(link, index, ips)
     probes = [use(index, ip) for ip in ips if ip not in fixed]
@@ -43,7 +43,7 @@ def answers(link: netlink.Netlink, index: int, ips: Sequence[bytes]) -> dict[byt
 
 
 def forget(link: netlink.Netlink, index: int, ips: Sequence[bytes]) -> dict[bytes, bytes]:
-    """Delete the addresses' neighbour entries, except permanent ones. Return the MACs of those."""
+    """Delete these addresses' neighbour entries. Keep permanent entries, and return their MACs by address."""
     fixed = _known(link, index, ips, NUD_FIXED)
     link.transact([rows.neigh_request(rows.RTM_DELNEIGH, index, ip) for ip in ips if ip not in fixed])
     return fixed

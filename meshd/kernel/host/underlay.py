@@ -30,9 +30,9 @@ class Underlay(msgspec.Struct, frozen=True):
 
     address: str
     device: str
-    mtu: int  # of ``device``, in bytes; if that is lo, the smallest MTU among the default routes' devices
+    mtu: int  # the MTU of ``device`` or, if that is lo, the smallest MTU among the default routes' devices
     routes: tuple[str, ...]  # the prefixes that the host routes, sorted
-    cards: tuple[str, ...] = ()  # the devices through which packets leave, and their ports or parents
+    cards: tuple[str, ...] = ()  # the outgoing devices, and those below them (bond ports, VLAN parents)
     up: bool = True  # ``device`` is up and has a carrier
     held: tuple[Held, ...] = ()  # all addresses of this host
 
@@ -62,7 +62,8 @@ def read_underlay(link: netlink.Netlink, wanted: AddressCriteria, mark: str) -> 
     loopback = {index for index, seen in devices.items() if seen.name == "lo"}
     prefixes = _own_prefixes([*routes[socket.AF_INET], *routes[socket.AF_INET6]], ours | loopback)
     mtu, leave_by = holder.mtu, [holder.ifindex]
-    # An address on lo is announced by a routing daemon, and packets leave by the default routes' devices.
+    # If the host's address is on lo, a routing daemon announces it. Packets then leave through the devices of
+    # the default routes.
     if holder.ifindex in loopback:
         out = [r for r in routes[frames.family(ip)] if r.prefix == 0]
         leave_by = [i for r in out for i in r.devices if i in devices]
@@ -104,7 +105,7 @@ def _with_masters(name: str, devices: Mapping[int, LinkInfo]) -> set[int]:
 def _told(
     held: Iterable[addresses.AddressInfo], devices: Mapping[int, LinkInfo], ours: set[int], here: set[int]
 ) -> list[Held]:
-    """Describe each address for ownaddress.choose."""
+    """Convert the host's addresses into the candidates from which ownaddress.choose picks one."""
     bridged = {seen.master for seen in devices.values() if seen.kind not in ("veth", "tun", "vxlan")}
     inward = {
         index

@@ -4,8 +4,9 @@
 * neighbours that the kernel learns or ages, which would wake an idle daemon every other second,
 * routes without our protocol number, which a router may change by the thousand.
 
-The kernel runs the filter on each message as it is sent (net/netlink/af_netlink.c, do_one_broadcast). Of the
-entries that we write, only new neighbours identify their writer (nlmsg_pid); own_events.py handles the rest.
+The kernel runs the filter on each message as it is sent (net/netlink/af_netlink.c, do_one_broadcast). The
+event for a new neighbour entry names its writer (nlmsg_pid). Events for FDB entries and deleted neighbours do
+not, so own_events.py recognises ours later.
 """
 
 import ctypes
@@ -29,8 +30,8 @@ _SO_ATTACH_FILTER = 26
 def program(port_id: int, filled: int = 0) -> list[Instruction]:
     """Build the filter. Each jump offset is the number of instructions to skip.
 
-    It drops new neighbours that ``port_id`` wrote or the kernel learned, new FDB entries on the device with
-    the ifindex ``filled``, and other programs' routes.
+    The filter drops events for new neighbour entries that the socket ``port_id`` wrote or that the kernel
+    learned. It also drops events for new FDB entries on the ifindex ``filled``, and for foreign routes.
     """
     return [
         Instruction(_LD_HALF, 0, 0, _TYPE_AT),

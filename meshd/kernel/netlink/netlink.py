@@ -22,7 +22,7 @@ from meshd.kernel.netlink import frames, mmsg
 # Receive buffer of a request socket. A batch of errors, 1 KiB each, overflows the default 208 KiB.
 NETLINK_COMMAND_RCVBUF_BYTES = 4 * 1024 * 1024
 NETLINK_DUMP_TRIES = 4  # attempts at a dump that concurrent changes keep interrupting
-NETLINK_REPLY_S = 10.0  # receive timeout; the kernel answers during the send, so a late answer is a lost one
+NETLINK_REPLY_S = 10.0  # receive timeout; the kernel answers at once, so a missing answer has been lost
 
 NETLINK_ROUTE, NETLINK_NETFILTER = 0, 12
 SOL_NETLINK = 270
@@ -60,7 +60,7 @@ def open_socket(protocol: int, receive_bytes: int) -> socket.socket:
 
 
 class _Answers:
-    """The kernel's answers to the requests numbered ``first`` to ``last``, by the request's index."""
+    """The kernel's answers to the requests with the sequence numbers ``first`` to ``last``."""
 
     def __init__(self, first: int, last: int) -> None:
         self._first, self._last = first, last
@@ -146,7 +146,7 @@ class Netlink:
         return answers
 
     def transact_run(self, data: bytearray, count: int, batch: int) -> list[KernelError | None]:
-        """Like ``transact``, for ``count`` concatenated requests of equal length, ``batch`` per send."""
+        """Like ``transact``, but ``data`` holds ``count`` equally long requests, sent ``batch`` at a time."""
         size = len(data) // count
         errors = self._ask(data, [size] * count, batch * size).errors
         return [errors.get(index) for index in range(count)] if errors else [None] * count
@@ -188,9 +188,9 @@ class Netlink:
     def dump(self, message: bytes, *, settled: bool = True) -> list[bytes]:
         """Send a dump request, and return the received buffers (see ``frames.split``). Raises KernelError.
 
-        A dump that a concurrent change interrupts may lack entries, so it is retried. It is an error if every
-        attempt is interrupted. With ``settled`` False, the buffers of all attempts are returned instead,
-        oldest first; they may include objects that no longer exist.
+        A dump that a concurrent change interrupts may lack entries, so it is retried. If every attempt is
+        interrupted, that is an error unless ``settled`` is False. In that case the buffers of all attempts
+        are returned, oldest first, and may include objects that no longer exist.
         """
         read: list[bytes] = []
         for _ in range(NETLINK_DUMP_TRIES):
@@ -229,8 +229,8 @@ class Netlink:
     def begin_dump(self, message: bytes) -> int:
         """Send a dump request, and return its sequence number. Raises OSError.
 
-        The kernel queues the next buffer whenever one is received, so the socket is empty only at the end of
-        the dump (net/netlink/af_netlink.c, netlink_recvmsg).
+        Each read makes the kernel queue the dump's next buffer. So the socket is empty only at the end of the
+        dump (net/netlink/af_netlink.c, netlink_recvmsg).
         """
         number = self._number(1)
         data = bytearray(message)
@@ -243,7 +243,7 @@ class Netlink:
         return self._ask(bytearray(b"".join(batch)), [*map(len, batch)])
 
     def _ask(self, data: bytearray, sizes: Sequence[int], cut: int = 0) -> _Answers:
-        """Send concatenated requests of the given ``sizes``: ``cut`` bytes per send, or all at once."""
+        """Send concatenated requests and read the answers. A nonzero ``cut`` is the size of each send."""
         first = self._number(len(sizes))
         _number_all(data, sizes, first)
         data[len(data) - sizes[-1] + 6] |= frames.ACK
@@ -278,7 +278,6 @@ class Netlink:
                     return
 
     def _number(self, count: int) -> int:
-        """Allocate ``count`` sequence numbers, and return the first."""
         if self._next + count >= 1 << 32:
             self._next = 1
         first = self._next

@@ -1,15 +1,15 @@
 """Distinguishes the kernel events that our own changes cause ("echoes") from other programs' events.
 
-Most netlink events identify their originator in nlmsg_pid. FDB entries of bridges and VXLAN devices, deleted
-neighbours, IPv6 addresses and most device changes do not. We therefore store a note here before each such
-change, and the matching event removes the note.
+Most netlink events identify their originator in nlmsg_pid. The events for FDB entries, deleted neighbours,
+IPv6 addresses and most device changes do not. So before each such change we store a note that its event is
+expected, and the matching event removes the note.
 
-If an identical entry already existed, no event arrives and the note stays. That is harmless: it can only hide
-an event that reports the value that we wrote. A device passes through several states, so all its events count
-as ours until it reaches the noted state, for at most ECHO_DEVICE_S.
+If an identical entry already existed, no event arrives and the note stays. That is harmless: the note can
+only hide an event that reports the value that we wrote. One change to a device causes several events. They
+all count as ours until the device reaches the state that we asked for, but for at most ECHO_DEVICE_S.
 
-The worker thread adds notes and the event loop's thread removes them, each with single atomic operations on a
-set or dict. Notes for entries are grouped, so that each of 100,000 costs only its MAC in a set.
+The worker thread adds notes and the event loop's thread removes them. Both use only atomic operations on a
+set or dict. Notes for similar entries share one set, so each of 100,000 entries costs only its MAC.
 """
 
 import collections
@@ -20,15 +20,16 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from meshd.plan.changes.devices import differing
 from meshd.plan.objects import Link
 
-# The most FDB, neighbour and address changes of ours whose events may be awaited. Beyond this, all are
-# forgotten, and their events count as other programs' changes.
+# The most events for our own FDB, neighbour and address changes that we wait for at once. Beyond this, we
+# stop waiting for all of them, and treat them as other programs' changes when they arrive.
 ECHOES_MAX = 200_000
 # For this long after we change a device, its events count as ours. Creating 500 devices takes 0.2 s.
 ECHO_DEVICE_S = 2.0
 
 _CHILDREN = 8
 
-# OwnEvents._rows and ._devices are pruned at these sizes, or at twice the size that the last pruning left.
+# The sizes at which obsolete items are removed from OwnEvents._rows and OwnEvents._devices. If many items
+# remain, the next limit is twice their number.
 _SORTS_MAX, _DEVICES_MAX = 4096, 1024
 
 Lead = int | bytes | None
@@ -40,12 +41,13 @@ class OwnEvents:
     """Remembers ("notes") our own changes until their kernel events have been read."""
 
     def __init__(self) -> None:
-        self.listens = False  # a Watch is reading kernel events; without one, our changes are not remembered
+        self.listens = False  # whether anyone reads kernel events; if not, our changes are not remembered
         self.at_work = False  # ops are being applied right now
         self.fill: Callable[[int], None] | None = None
         """Set by Watch: makes its socket filter drop new FDB entries' events for an ifindex (0: none)."""
         self._rows: dict[tuple[str, bool, int, Lead], set[bytes]] = {}
-        # How many events were expected and how many have arrived. Each thread updates only one counter.
+        # How many events we have expected, and how many have arrived. The worker thread increments the first
+        # counter and the event loop the second.
         self._noted = self._taken = 0
         self._sorts_max = _SORTS_MAX
         self._devices: dict[str, tuple[Link | None, float]] = {}
@@ -148,7 +150,7 @@ class OwnEvents:
             self._devices[name] = (final, self._until)
 
     def expected(self) -> bool:
-        """Return whether one of our changes is in progress. Each causes about a dozen device events."""
+        """Return whether we are changing the kernel right now, so that a burst of events is likely."""
         return self.at_work or (bool(self._devices) and time.monotonic() <= self._until)
 
     def take_device(self, name: str, state: Link | None) -> bool:

@@ -2,11 +2,12 @@
 
 The stream omits:
 
-* entries and routes that are neither on a device named like ours nor on a port of such a bridge,
+* FDB entries, neighbour entries and routes, unless they are on one of our devices (judging by its name) or on
+  a port of one of our bridges,
 * routes without our protocol number,
 * neighbours that the kernel learns, and the FDB entry for a device's own MAC,
 * changes to other programs' firewall tables, except to their forward chains,
-* device changes that affect no field of a Link.
+* changes to device properties that meshd does not manage.
 """
 
 import collections
@@ -72,9 +73,10 @@ class Overrun(msgspec.Struct, frozen=True):
 class Watch:
     """A subscription to kernel events. Use it as ``with Watch(echoes) as watch: async for event in watch``.
 
-    Events are queued from the moment of construction, for the namespace that was current then. Our own
-    changes are reported only with ``own``. Otherwise ``port_id``, the port id of our request socket, is used
-    to filter some of them in the kernel. ``table`` is the name of our nftables tables. Raises KernelError.
+    Events are queued from the moment of construction, for the namespace that was current then. Events for our
+    own changes are omitted unless ``own`` is true. ``port_id`` identifies our request socket, so that the
+    kernel can filter out some of those events. ``table`` is the name of our nftables tables. Raises
+    KernelError.
     """
 
     def __init__(
@@ -179,8 +181,8 @@ class Watch:
                     self._queue.append(Overrun())
                     continue
                 if parse == self._nftables and not self._own and self._is_from_us(self._buffer):
-                    # Skip our own transaction unparsed. It has one message per set element, and a media
-                    # server may publish thousands of ports.
+                    # Skip the events of our own nftables transaction without parsing them. There is one per
+                    # set element, and a container may publish thousands of ports.
                     continue
                 chunk = bytes(memoryview(self._buffer)[:size])
                 for kind, _, start, end in frames.split(chunk):
@@ -204,7 +206,7 @@ class Watch:
             name = self._name(index)
             mine = mine or (gone and self._echoes.leaving(name))
             return KernelEvent("route", index, name, gone, mine) if index else None
-        if kind in (rules.RTM_NEWRULE, rules.RTM_DELRULE):  # IPv6 rules may divert encrypted networks
+        if kind in (rules.RTM_NEWRULE, rules.RTM_DELRULE):  # a new rule may bypass the WireGuard tunnel
             return KernelEvent("route", gone=kind == rules.RTM_DELRULE, mine=mine)
         if kind in (addresses.RTM_NEWADDR, addresses.RTM_DELADDR):
             address = addresses.parse_one(chunk[start + frames.HEADER_BYTES : end])
@@ -223,15 +225,16 @@ class Watch:
         put = row.kind == rows.RTM_NEWNEIGH
         fdb = row.family == rows.AF_BRIDGE
         if fdb and not (row.master or row.dst or row.nhid):
-            # Before Linux 6.13, rtnetlink follows the VXLAN driver's event with one of its own. That one has
-            # neither destination nor flags, so it would look like another program's change.
+            # Before Linux 6.13, a change to a VXLAN device's FDB causes a second event, without destination
+            # or flags. Ignore that event, because it would look like another program's change.
             return None
         lasting = row.state & (rows.NUD_NOARP | rows.NUD_PERMANENT) or row.flags & rows.NTF_EXT_LEARNED
         # Our VXLAN devices do not learn, so any entry with a remote address was written by a program.
         lasting = lasting or (fdb and row.dst is not None)
         port_id = frames.HEADER.unpack_from(message)[4]
-        # Ignore dynamic entries, which the flags identify. Two neighbour events are kept regardless: a
-        # deletion, whose event has lost its flags, and a change that a process made (it has a port id).
+        # Ignore entries that the kernel learned or added itself. Neighbour events have two exceptions: a
+        # deletion, because its flags no longer show whether the entry was ours, and a change by a process
+        # (``port_id`` is set).
         if self._is_the_kernels(row) or not (lasting or (not fdb and (port_id or not put))):
             return None
         if fdb:
@@ -282,7 +285,7 @@ class Watch:
         if before is not None and _lost_its_name(before.name, seen.name):
             return KernelEvent("link", seen.ifindex, before.name, gone=True)
         if seen.name.startswith(names.PEER) and names.is_ours(seen.name):
-            return None  # about to be moved into a namespace; only the host end matters
+            return None  # a veth's container end, about to be moved; only the host end matters
         state = None if gone else self._link_of(seen)
         noted = self._echoes.take_device(seen.name, state)
         return KernelEvent("link", seen.ifindex, seen.name, gone, noted or mine)

@@ -73,12 +73,12 @@ class AddressInfo(NamedTuple):
 
     @property
     def lasting(self) -> bool:
-        """Whether the address is usable and will stay. In IPv4, IFA_F_TEMPORARY only means "secondary"."""
+        """Whether the address is stable: IPv4, or IPv6 and not temporary, deprecated or tentative."""
         return len(self.ip) == 4 or not self.flags & (IFA_F_TEMPORARY | IFA_F_DEPRECATED | IFA_F_TENTATIVE)
 
 
 def read(link: netlink.Netlink, family: int = socket.AF_UNSPEC) -> list[AddressInfo]:
-    """Read the addresses of all devices; see linkdump.read. Raises KernelError."""
+    """Read the addresses of all devices, possibly including one just deleted. Raises KernelError."""
     return [*dict.fromkeys(parse(link.dump(dump_request(family), settled=False)))]
 
 
@@ -90,7 +90,8 @@ def local(link: netlink.Netlink) -> set[bytes]:
 def unmarked(link: netlink.Netlink, addrs: Iterable[Addr], index: Mapping[str, int]) -> list[Addr]:
     """Return those IPv4 ``addrs`` that another program has already added. Raises KernelError.
 
-    Before Linux 6.4, replacing an IPv4 address keeps its protocol, so such an address must be deleted first.
+    The caller must delete such an address before adding it as ours. Before Linux 6.4, replacing an IPv4
+    address does not update its protocol number, by which we recognise our addresses.
     """
     found = []
     for addr in addrs:

@@ -1,7 +1,7 @@
 """Routing rules that let the host route packets from an internal network's bridge back into that bridge.
 
-The route into an internal network is only in the table names.NAME_TABLE, so the network's services need the
-rule ``iif BRIDGE lookup NAME_TABLE``.
+The host does that when a container connects to a service on its own network. The route into an internal
+network is only in the table names.NAME_TABLE, so the host needs the rule ``iif BRIDGE lookup NAME_TABLE``.
 """
 
 import errno
@@ -19,8 +19,8 @@ _IGNORED = (errno.EEXIST, errno.ENOENT, errno.EAFNOSUPPORT, errno.EOPNOTSUPP)
 def ensure(link: netlink.Netlink, wanted: Set[str], ours: Set[str]) -> None:
     """Add the routing rules for the bridges in ``wanted``. Raises KernelError.
 
-    The rules of other bridges are deleted if the bridge is in ``ours`` or does not exist. The rest belong to
-    another cluster on this host.
+    The rule for any other bridge is deleted if that bridge is in ``ours`` or no longer exists. The remaining
+    rules belong to another cluster on this host.
     """
     found = _read(link)
     missing = {(family, name) for family in (socket.AF_INET, socket.AF_INET6) for name in wanted} - {*found}
@@ -34,7 +34,7 @@ def ensure(link: netlink.Netlink, wanted: Set[str], ours: Set[str]) -> None:
 
 
 def _read(link: netlink.Netlink) -> dict[tuple[int, str], bool]:
-    """Map the family and bridge of each meshd bridge's rule to whether the bridge is missing."""
+    """Read the routing rules for meshd's bridges. Map each (family, bridge) to True if the bridge is gone."""
     found = {}
     for (family, *_, flags), rule in rules.read(link):
         name = frames.text(rule.get(rules.FRA_IIFNAME))

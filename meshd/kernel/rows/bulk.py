@@ -1,7 +1,7 @@
 """Packs many similar FDB or neighbour entries at once.
 
-One message is packed normally (rows.py) and repeated, and the bytes that differ are then overwritten column
-by column. This needs no object per entry, and takes a third of the time.
+One message is packed normally (rows.py) and repeated. Each field that differs is then overwritten in all
+copies by slice assignment. This needs no object per entry, and takes a third of the time.
 """
 
 from collections.abc import Mapping, Sequence
@@ -31,8 +31,8 @@ def put_fdb(
     if not alike or BROADCAST in macs:
         return None
     columns, leads = [(rows.FDB_MAC_AT, b"".join(macs))], list[bytes]()
-    # Check whether the targets differ. Comparing the first and the last is usually enough, and ``count`` is
-    # slow on unequal values.
+    # Check whether the entries have different targets. Compare the first and the last before calling
+    # ``count``, which is slow on unequal values.
     if targets[-1] != targets[0] or targets.count(targets[0]) < len(targets):
         leads = [target.dst for target in targets if target.dst is not None]
         if len(leads) < len(keys) or keys[0].where != "self" or len(set(map(len, leads))) > 1:

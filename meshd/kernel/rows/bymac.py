@@ -1,10 +1,10 @@
 """Reads the FDB entries of all devices, looking up those of large VXLAN devices one MAC at a time.
 
-The dump of a VXLAN device lists the bridge's entries for that port first, then the device's own. For each
-buffer the kernel walks both lists from the start (net/core/rtnetlink.c, rtnl_fdb_dump), so the second half
-takes three times as long as the first. This module aborts the dump after the first half, and queries the
-device for each MAC that the bridge forwards to it. The gain is smaller before Linux 6.16, where each lookup
-walks one of only 256 hash chains.
+The FDB dump of a VXLAN device lists the bridge's entries for that port first, then the device's own entries.
+For each buffer, the kernel walks both lists from the start (net/core/rtnetlink.c, rtnl_fdb_dump), so the
+second list takes three times as long as the first. This module aborts the dump after the first list, and
+looks up each MAC from that list in the device. The gain is smaller before Linux 6.16, where the device has
+only 256 hash chains and lookups are slow.
 
 This method misses flood entries, and entries for MACs that the bridge does not forward to the device. The
 caller must know that there are none.
@@ -56,7 +56,7 @@ def _of_bridge(index: int) -> Iterator[tuple[bytes, list[bytes]]]:
 
 
 def _asked(link: netlink.Netlink, index: int, macs: Sequence[bytes]) -> Iterator[bytes]:
-    """Yield the device's entries for these MACs. Parsers skip the error messages for missing ones."""
+    """Look up these MACs in a device's FDB, and yield the raw answers. A missing MAC yields an error."""
     answers = mmsg.Receiver(link.fileno(), ASKED_AT_ONCE, ANSWER_BYTES)
     for start in range(0, len(macs), ASKED_AT_ONCE):
         link.send(b"".join(rows.get_fdb(index, macs[start : start + ASKED_AT_ONCE])))

@@ -16,7 +16,7 @@ RunPacker = Callable[[Sequence[Any], Sequence[Any], Index], bulk.Run | None]
 class Messages(NamedTuple):
     """How to send a batch of ops of one type."""
 
-    # Packs one message for each op's key or, if ``run`` is set, for each (key, value) pair.
+    # Packs one netlink message per op. It takes the ops' keys, or (key, value) pairs if ``run`` is set.
     pack: Callable[[Iterable[Any], Index], list[bytes]]
     # Packs many entries into one buffer for a bulk write, or returns None if they differ too much.
     run: RunPacker | None = None

@@ -13,7 +13,8 @@ from meshd.kernel.netlink import frames, netlink
 
 # Earlier versions' nexthop ids were this base plus 23 bits of hash(host id), plus 0x800000 for a group.
 NEXTHOP_BASE = 0x6D000000
-# With a non-default VXLAN port, the ids combined this base, the port's 16 bits and 14 bits of hash(host id).
+# The base of the nexthop ids in a cluster with a non-default VXLAN port. Earlier versions added the port's 16
+# bits and 14 bits of hash(host id) to it.
 NEXTHOP_BASE_OTHERS = 0x80000000
 
 RTM_NEWNEXTHOP, RTM_DELNEXTHOP, RTM_GETNEXTHOP = 104, 105, 106
@@ -22,12 +23,12 @@ NHA_ID, NHA_FDB = 1, 11
 NHMSG = struct.Struct("=BBBBI")  # family, scope, protocol, reserved, flags
 _UNSUPPORTED = {errno.EOPNOTSUPP, errno.EINVAL, errno.EPROTONOSUPPORT}  # before Linux 5.3
 _GROUP = 1 << 23  # the bit in which a group's id differs from its member's
-# Where a nexthop id holds the VXLAN port: in a high and a low part, on either side of the _GROUP bit.
+# Bit positions of the VXLAN port in a nexthop id: its low 9 bits start at bit 14, and the rest at bit 24.
 _PORT_HIGH_SHIFT, _PORT_LOW_BITS, _PORT_LOW_SHIFT = 24, 9, 14
 
 
 def is_ours(number: int, vxlan_port: int) -> bool:
-    """Return whether a nexthop id belongs to the cluster on ``vxlan_port``. Ranges differ by port."""
+    """Return whether a nexthop id is in the range of the cluster that uses ``vxlan_port``."""
     single = number & ~_GROUP
     if vxlan_port == VXLAN_PORT:
         return single & ~(_GROUP - 1) == NEXTHOP_BASE

@@ -1,8 +1,8 @@
 """Prefetches the FDB entries of all devices on a separate thread.
 
-The time that the kernel takes to dump the FDB is quadratic in the number of entries: 3 s at 100,000
-endpoints. The rest of the reconciliation runs meanwhile, so this thread does little more than receive. Open a
-Watch first, so that changes during the dump are reported as events.
+The kernel's time to dump the FDB is quadratic in the number of entries: 3 s at 100,000 endpoints. This thread
+only receives the dump, while the rest of the reconciliation runs. Subscribe to kernel events (Watch) first,
+so that changes during the dump are not missed.
 """
 
 import queue
@@ -22,7 +22,7 @@ BROKE_OFF = "the dump ended early"
 class Prefetch:
     """An FDB dump that starts on construction, in the current namespace.
 
-    The VXLAN devices in ``by_mac`` are queried for each MAC instead, which is faster (bymac.py).
+    The VXLAN devices in ``by_mac`` are not dumped but queried one MAC at a time, which is faster (bymac.py).
     """
 
     def __init__(self, by_mac: Set[str] = frozenset()) -> None:

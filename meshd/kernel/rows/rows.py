@@ -64,7 +64,6 @@ _TARGETS_KEPT = 4096
 
 
 def _head(kind: int, flags: int, length: int, family: int, ifindex: int, state: int, ntf: int) -> bytes:
-    """Pack the netlink header and the ndmsg for a message of ``length`` bytes."""
     return _ROW.pack(length, kind, flags, 0, 0, family, ifindex, state, ntf, 0)
 
 
@@ -85,9 +84,10 @@ def put_fdb(
 ) -> list[bytes]:
     """Pack create-or-replace requests. ``index`` must map every entry's device name to its ifindex.
 
-    Without ``replace``, ``self`` entries are only created. When asked to replace a nexthop with an address,
-    or a foreign entry with ours, the VXLAN driver reports success without doing so (drivers/net/vxlan,
-    vxlan_fdb_update_existing). kernel/apply.py handles the requests that fail with EEXIST.
+    An entry in a VXLAN device's own FDB is replaced only if ``replace`` is set. Otherwise the request fails
+    with EEXIST, and kernel/apply.py examines the old entry. The reason: the VXLAN driver reports success but
+    does not replace a nexthop with an address, or a foreign entry with ours (drivers/net/vxlan,
+    vxlan_fdb_update_existing).
     """
     messages: list[bytes] = []
     add = messages.append

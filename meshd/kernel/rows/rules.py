@@ -11,8 +11,8 @@ FRA_PROTOCOL, FRA_IP_PROTO, FRA_SPORT_RANGE, FRA_DPORT_RANGE = 21, 22, 23, 24
 FIB_RULE_IIF_DETACHED, FIB_RULE_FIND_SADDR = 0x8, 0x10000
 FR_ACT_TO_TBL = 1
 
-# The priority of our rules on the host: ahead of a VPN's rules, which would divert the packets. It is not 0
-# or 1, because rules that are added later without a priority get the numbers below it.
+# The priority of our routing rules on the host. They must come before a VPN's rules, which would divert the
+# packets. A later rule without a priority gets a number below ours, so 0 or 1 would leave no room for it.
 PRIORITY = 53
 # systemd-networkd deletes other programs' rules unless they have this protocol.
 AS_KERNEL = frames.attribute(FRA_PROTOCOL, bytes((RTPROT_KERNEL,)))

@@ -1,16 +1,19 @@
-"""The routing barrier: routes that keep packets for tunnel addresses on the WireGuard device, or drop them.
+"""The routing barrier: routes that send the tunnel's packets to the WireGuard device, or else drop them.
 
-The routes are in the ``local`` table, which the kernel consults before any rule that a VPN, a second uplink
-or a firewall mark adds. A rule of our own at priority 0 would do the same, but the kernel would then give
-priority 0 to every later rule that names none, which reverses the order that wg-quick relies on.
+The routes are in the ``local`` table, which the kernel consults before any rule for a VPN, a second uplink or
+a firewall mark. A second rule at priority 0 would also come early enough. But the kernel would then give
+priority 0 to every later rule that has no explicit priority, which reverses the order that wg-quick needs.
 
 While the WireGuard device is down or missing, a second route leads into the *sink*: a veth pair on which no
-neighbour answers. An ``unreachable`` route would be simpler, but systemd-networkd deletes routes that have no
-device, and after a rollback it would block the tunnel, whereas earlier versions delete the sink as stale. An
-empty bridge loses its carrier, and ``ignore_routes_with_linkdown`` would then skip the route.
+neighbour answers. Two simpler designs fail:
 
-Hosts with VRFs often move the rule for the local table behind other rules. A rule for the tunnel's prefix
-alone keeps the table early. The main table has the two routes that earlier versions maintain.
+* An ``unreachable`` route has no device, so systemd-networkd deletes it. It would also block the tunnel after
+  a rollback to an earlier version, whereas that version deletes the sink as a stale device.
+* An empty bridge loses its carrier, and ``ignore_routes_with_linkdown`` would then skip the route.
+
+Hosts with VRFs often move the rule for the local table behind other rules. So we add a rule that looks up the
+local table early, for the tunnel's prefix only. We also keep the two routes that earlier versions use in the
+main table: one to the WireGuard device, and an ``unreachable`` fallback.
 """
 
 import errno
@@ -49,7 +52,7 @@ _PUT = frames.CREATE | frames.REPLACE
 
 
 def send(link: netlink.Netlink, requests: Sequence[bytes], ignore: int = 0) -> None:
-    """Send requests for the tunnel, and raise KernelError for the first refusal with another errno."""
+    """Send netlink requests. Raise KernelError for the first failure, unless its errno is ``ignore``."""
     failures.check("its device or routes", link.transact(requests), {ignore})
 
 
@@ -63,7 +66,7 @@ class Barrier:
         self._netlink = link
 
     def present(self, want: Tunnel, device: int) -> set[str]:
-        """Return the barrier's routes and rules that exist. ``device``: WireGuard's ifindex, or 0."""
+        """Return the names of the barrier's parts that exist. ``device`` is WireGuard's ifindex, or 0."""
         sink = linkdump.get(self._netlink, want.sink)
         parts = {
             (RT_TABLE_MAIN, RTN_UNREACHABLE, 0): UNREACHABLE,
@@ -77,7 +80,10 @@ class Barrier:
         return found | {RULE} if ours == {priority} else found
 
     def put(self, want: Tunnel, parts: Collection[str], device: int = 0) -> None:
-        """Add these parts of the barrier. The tunnel's route goes before the sink, so no packet is lost."""
+        """Add the named routes and rules.
+
+        The route to the WireGuard device is added before the route that discards packets, so none is lost.
+        """
         if UNREACHABLE in parts:
             send(self._netlink, [_fallback(hostroutes.RTM_NEWROUTE, _PUT, want.prefix)])
         for part, table in ((MAIN_ROUTE, 0), (LOCAL_ROUTE, LOCAL_TABLE)):
@@ -111,7 +117,9 @@ class Barrier:
     def detour(self, want: Tunnel) -> str:
         """Ask the kernel how it routes VXLAN packets to each peer.
 
-        Return "" if all of them go to the tunnel or the sink, else a phrase that says where one goes."""
+        Return "" if every packet goes to the WireGuard device or to the veth pair that discards it. Otherwise
+        describe the first wrong route.
+        """
         ours = (linkdump.get(self._netlink, name) for name in (want.name, want.sink))
         safe = {device.ifindex for device in ours if device is not None}
         for answer in self._netlink.get([_lookup(want, peer.address) for peer in want.peers.values()]):
@@ -148,7 +156,7 @@ class Barrier:
             send(self._netlink, [linkwrite.delete(index=seen.ifindex)], ignore=errno.ENODEV)
 
     def _routes(self, prefix: bytes) -> Iterator[tuple[int, int, int]]:
-        """Yield table, type and ifindex (0 unless unicast) of our routes to the prefix."""
+        """Yield (table, route type, ifindex or 0) for each of our routes to ``prefix``."""
         for table in (RT_TABLE_MAIN, LOCAL_TABLE):
             head = hostroutes.header(socket.AF_INET6, table=table, protocol=ROUTE_PROTOCOL)
             chunks = self._netlink.dump(frames.request(hostroutes.RTM_GETROUTE, 0, head))
@@ -158,10 +166,10 @@ class Barrier:
                     yield in_table, kind, frames.number(route.get(RTA_OIF)) if kind == RTN_UNICAST else 0
 
     def _rules(self, prefix: bytes) -> tuple[set[int], int]:
-        """Return the priorities that our rule currently has, and the priority that it should have.
+        """Return the current priorities of our rule ``to PREFIX lookup local``, and the one it should have.
 
-        Our rule should have priority 0 if the host has no other rule there. As the first rule, it does not
-        affect the priorities that the kernel gives to later rules.
+        It should have priority 0 if the host has no other rule with that priority. It is then the first rule,
+        which the kernel ignores when it chooses priorities for later rules.
         """
         ours, wanted = set[int](), 0
         for (_, bits, _, _, table, *_), rule in rules.read(self._netlink, socket.AF_INET6):
@@ -178,7 +186,7 @@ def _is_sink(seen: linkdump.LinkInfo) -> bool:
 
 
 def _fallback(kind: int, flags: int, prefix: bytes, sink: int = 0) -> bytes:
-    """Pack a request for the sink's route in the local table or, without ``sink``, the unreachable one."""
+    """Pack a request for a route that discards packets: to the ifindex ``sink``, or unreachable if 0."""
     table, route_type = (LOCAL_TABLE, RTN_UNICAST) if sink else (RT_TABLE_MAIN, RTN_UNREACHABLE)
     body = hostroutes.header(
         socket.AF_INET6, PREFIX_BITS, table=table, protocol=ROUTE_PROTOCOL, kind=route_type

@@ -169,7 +169,6 @@ def _peer(key: bytes, peer: Peer) -> bytes:
 
 
 def _sockaddr(ip: bytes, port: int) -> bytes:
-    """Pack struct sockaddr_in or sockaddr_in6."""
     family = _U16.pack(frames.family(ip)) + port.to_bytes(2, "big")
     return family + (ip + bytes(8) if len(ip) == 4 else bytes(4) + ip + bytes(4))
 

@@ -61,7 +61,7 @@ class Wireguard:
         return TunnelState(Device(seen.alias, seen.mtu, key, port, seen.up, seen.master), routes, peers)
 
     def bar(self, want: Tunnel) -> None:
-        """Install the parts of the routing barrier that need no WireGuard device. Raises KernelError."""
+        """Add the routes that drop tunnel packets while WireGuard is unavailable. Raises KernelError."""
         self._barrier.put(want, WITHOUT_DEVICE - self._barrier.present(want, 0))
 
     def detour(self, want: Tunnel) -> str:
@@ -69,7 +69,10 @@ class Wireguard:
         return self._barrier.detour(want)
 
     def apply(self, want: Tunnel, steps: Steps) -> None:
-        """Apply the steps. Raises KernelError, after which the caller must call ``bar``."""
+        """Change the WireGuard device, its routes and its peers as ``steps`` says. Raises KernelError.
+
+        After an error, call the method ``bar``, which keeps the tunnel's packets from leaving unencrypted.
+        """
         try:
             self._apply(want, steps)
         except KernelError as error:
@@ -95,10 +98,10 @@ class Wireguard:
             wireguard.put_peers(want.name, steps.peers)
 
     def remove(self, name: str, sink: str, prefix: bytes) -> None:
-        """Delete the device, then the barrier. Call this once no VXLAN device needs them.
+        """Delete the WireGuard device and the tunnel's routes. Call this once no VXLAN device needs them.
 
-        wireguard-go exits when its device is deleted, so that device is only set down and loses its peers.
-        Raises KernelError.
+        A wireguard-go device is not deleted, because the process would exit. It is only set down, and its
+        peers are removed. Raises KernelError.
         """
         seen = linkdump.get(self._netlink, name)
         if seen is not None and seen.kind == "tun":
@@ -112,13 +115,13 @@ class Wireguard:
             send(self._netlink, [linkwrite.delete(index=seen.ifindex)], errno.ENODEV)
 
     def _settle(self, want: Tunnel) -> None:
-        """Create the device, or adjust the existing one."""
         seen, device = linkdump.get(self._netlink, want.name), want.device
         if seen is not None and seen.kind != "tun" and not _is_ours(seen):
             raise failures.name_taken(want.name)
         named = linkwrite.named(want.name)
         settings = linkwrite.marked(device.alias) + linkwrite.sized(device.mtu) + _NO_MASTER
-        # The kernel completes one send even if we are killed, so no device is left without its mark.
+        # Create the device and set the alias that marks it as ours in one send, which the kernel completes
+        # even if the daemon is killed.
         new = [linkwrite.new_device(want.name, "wireguard")] if seen is None else []
         send(self._netlink, [*new, linkwrite.change(named + settings + linkwrite.NO_LINK_LOCAL)])
         self._wireguard(seen).set_device(want.name, self._secret, device.port)
