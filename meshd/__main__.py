@@ -65,10 +65,10 @@ def main(argv: list[str] | None = None) -> int:
             from meshd.docker import synccommand
 
             synccommand.main(settings)
-        # Start-up creates little garbage, yet collecting it took a sixth of the time. The daemon enables the
-        # collector again once it has loaded its state.
+        # Pause garbage collection, which took a sixth of start-up although there is little garbage. The
+        # daemon enables it again once it has loaded its state.
         gc.disable()
-        fips.check()  # check first, because importing the daemon already computes hashes
+        fips.check()  # before importing the daemon, which uses a hash that FIPS mode may forbid
         from meshd import daemon  # imported late, because --check does not need it
 
         if daemon.main(settings, Path(options.config)):

@@ -2,11 +2,11 @@
 
 Declare an ``AlarmKind`` in the module that detects the problem, and call it to describe one occurrence:
 
-    EXPOSED = AlarmKind("exposed-secrets", check="keys")
-    alarms.report(EXPOSED(f"other users can read {path}", remedy=shell.command("chmod", "600", path)))
+EXPOSED = AlarmKind("exposed-secrets", check="keys") alarms.report(EXPOSED(f"other users can read {path}",
+remedy=shell.command("chmod", "600", path)))
 
 The alarm then appears in ``meshctl status``, ``meshctl doctor``, the metrics, the events and the log. These
-types are plain values, so the core can create them. runtime/alarms.py holds the alarms that are active.
+types do no I/O, so the gossip core can use them too. runtime/alarms.py holds the alarms that are active.
 """
 
 import msgspec
@@ -16,11 +16,11 @@ class AlarmKind(msgspec.Struct, frozen=True):
     """One kind of problem, and how meshd treats it."""
 
     code: str  # stable identifier in events and metric labels
-    check: str = "health"  # the check of `meshctl doctor` that lists it
+    check: str = "health"  # the name under which `meshctl doctor` lists the alarm
     # The problem keeps the host from working, so `meshctl doctor` reports a failure instead of a warning.
     fatal: bool = False
     stops_allocation: bool = False  # the host gives out no addresses while the alarm is active
-    doubts_state: bool = False  # the host's state may be wrong, so peers must not rely on its disk
+    doubts_state: bool = False  # while the alarm is active, this host's stored records may be wrong
     # The problem is a duplicate of something that must be unique, so it is published as a `conflict` event.
     conflict: bool = False
     # If set, reporting this kind raises no alarm, but clears the active alarm of the kind given here.
@@ -36,7 +36,7 @@ class Alarm(msgspec.Struct, frozen=True):
 
     kind: AlarmKind
     summary: str  # what is wrong, on one line
-    hint: str = ""  # what to do, in words; it introduces the remedy if there is one
+    hint: str = ""  # what to do, in words; printed directly before ``remedy``
     remedy: str = ""  # a command line that the operator can paste, built with meshd.shell
     subject: str = ""  # distinguishes several active alarms of one kind; never a metric label
 

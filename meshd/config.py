@@ -16,8 +16,8 @@ from meshd.errors import ConfigError
 from meshd.seed import parse as parse_seed
 
 # --- membership (swim/) ---------------------------------------------------------------------------------
-PROBE_PERIOD_S = 1.0  # SWIM's protocol period; memberlist's LAN value, so figures are comparable
-RESTART_MAX_S = 60.0  # the longest announced restart that a receiver accepts
+PROBE_PERIOD_S = 1.0  # SWIM's protocol period; HashiCorp's memberlist uses the same on a LAN
+RESTART_MAX_S = 60.0  # the longest downtime that a restarting host can announce to avoid being suspected
 # Membership records with a higher incarnation are ignored. Incarnations start at the Unix time in
 # milliseconds, which reaches this limit in the year 287396.
 INCARNATION_MAX = 2**53
@@ -36,26 +36,28 @@ HEADER_BYTES = 24
 TAG_BYTES = 16
 PLAINTEXT_MAX_BYTES = DATAGRAM_MAX_BYTES - HEADER_BYTES - TAG_BYTES
 STREAM_RECORD_BYTES = 16 * 1024
-# The size limit for one batch of messages on a TCP stream. It must fit the largest record, or 1,024 stamps (a
-# stamp is a record's key and version).
+# The size limit for one batch of messages on a TCP stream. A batch must be able to hold the largest record,
+# or the keys and versions of 1,024 records.
 STREAM_BLOB_MAX_BYTES = ITEM_MAX_BYTES + 4096
 ARRAY_MAX = 1024  # maximum length of any array in a message, such as keys or published ports
 
 # --- state and addresses (state/) -------------------------------------------------------------------------
 BLOCK_SHARE = 8
-# The retry interval for asking a confirmer to store a grant. It allows for a few round trips and two
-# fdatasyncs.
+# How often a request to store a grant is repeated until the confirming host answers. That is enough for a few
+# round trips and two fdatasyncs.
 HOLD_RETRY_S = 0.5
 # The maximum number of grants in one request to a confirmer. Each grant's record adds 150 bytes.
 HOLD_IDS_MAX = 16
 COOLDOWN_S = 120.0  # a released address is not reused for this long, unless no other is free
 BLOCK_ASK_TIMEOUT_S = 2.0
-# The limit on how often a block can be passed on: a network's first grant has depth 0, and each transfer adds
-# 1.
+# The most times in a row that an address block can be passed on. A network's first grant has depth 0, and
+# each transfer adds 1.
 GRANT_DEPTH_MAX = 2
-# A higher depth limit, for passing on one address whose block's owner has left and cannot take it back.
+# The higher limit for a grant of just one address. At GRANT_DEPTH_MAX, an address normally goes back to an
+# earlier owner, but all of those may have left.
 GRANT_DEPTH_MAX_ONE = 64
-# A host raises its floor once it has this many endpoint tombstones and they outnumber its live endpoints.
+# A host discards its endpoint tombstones (by raising its floor) once it has more than this many and they
+# outnumber its live endpoints.
 TOMBSTONES_MIN = 64
 VNI_MAX = 2**24 - 1
 BRIDGE_PREFIX_V4 = 24
@@ -77,7 +79,7 @@ UNUSABLE = tuple(
 MTU_DEFAULT = 1500  # Ethernet's MTU, used if no host has published its underlay MTU
 MTU_MIN_V4 = 576  # RFC 791: the size that every host must be able to receive
 MTU_MIN_V6 = 1280  # RFC 8200, section 5
-SUBNETS_MAX = 16  # per network; each has a root grant, and a route in every container
+SUBNETS_MAX = 16  # per network; each subnet adds a grant, and a route in every container
 
 # --- kernel (kernel/, runtime/reconcile.py) ---------------------------------------------------------------
 # Kernel entries written per sendmsg call. Batches of 5,000 were 5 times slower with 100,000 entries.
@@ -88,18 +90,18 @@ RECONCILE_S = 30.0  # how often the kernel is compared with the desired state if
 # The delay between a kernel event and the comparison that it triggers, so that a burst of events can end
 # first. This delay is most of the time that a repair takes.
 EVENT_SETTLE_S = 0.02
-# After a full comparison or an underlay check, wait this many times its duration before the next one, unless
-# an event triggers it. That limits each to 0.1 % of a core. Dumping a bridge's FDB takes quadratic time (0.1
-# s for 66,000 entries, 2 s for 200,000), because the kernel skips over all earlier entries for each buffer.
+# A periodic kernel comparison or underlay check waits at least this many times as long as the previous one
+# took, so each uses at most 0.1 % of a core. They can be slow: dumping a bridge's FDB takes quadratic time
+# (0.1 s for 66,000 entries, 2 s for 200,000), because the kernel rescans earlier entries for each buffer.
 RECONCILE_REST = 1000.0
-# After a full comparison with the kernel, pause for at least this many times its duration. That limits
-# comparisons to 20 % of a core.
+# Even when events trigger them, full comparisons with the kernel wait at least this many times as long as the
+# previous one took. That limits them to 20 % of a core.
 COMPARE_REST = 4.0
 VANISHED_GRACE_S = 30.0  # an endpoint is released once its device has been missing for this long
 # The standard port (RFC 7348). If a cluster uses another port, the names of its kernel objects include the
 # port number (plan/names.py).
 VXLAN_PORT = 4789
-GOSSIP_PORT = 7947  # 7946 is Swarm's and serf's
+GOSSIP_PORT = 7947  # Docker Swarm and Serf use 7946
 METRICS_PORT = 9947
 WIREGUARD_PORT = 17947  # for encrypted networks; a host's own WireGuard often uses 51820
 PUBLISHED_PORTS_MAX = 16_384  # per endpoint, enough for a media server; each is an nftables map element
@@ -112,8 +114,8 @@ PEERS_NAMED_MAX = 4  # maximum number of hosts or duplicate names listed in one 
 # Warn if no other host has been heard for this long. It is long because rebooting a server takes minutes.
 SOLITUDE_TOLD_S = 300.0
 
-UNDERLAY_CHECK_S = 30.0  # how often the underlay's address, MTU and routes are read without any event
-LEAVE_ASK_S = 0.5  # between requests to the hosts that inherit a leaving host's addresses
+UNDERLAY_CHECK_S = 30.0  # how often the underlay's address, MTU and routes are reread if no event occurs
+LEAVE_ASK_S = 0.5  # how often a leaving host asks its successors again to confirm the transferred blocks
 
 
 # --- the local socket (api/) ----------------------------------------------------------------------------
@@ -349,7 +351,7 @@ def _check_values(settings: Settings, source: str) -> None:
 def _check_addresses(gossip: GossipSettings, source: str) -> None:
     """Validate the bind, advertise and seed addresses, and check that their families are compatible."""
     bind = gossip.bind
-    bound = None  # if bind names an interface, the daemon picks the family of the seeds
+    bound = None  # the IP version of ``bind``; None if it is unset or names an interface
     if bind is not None and not is_interface(bind):
         hint = "see `ip address` for this host's addresses, or leave it unset"
         bound = _host_address(bind, source, "gossip.bind", hint).version
@@ -400,13 +402,13 @@ def own_name(settings: Settings, hostname: str, source: str) -> str:
 
 
 def is_interface(text: str) -> bool:
-    """Return whether ``text`` must be an interface name: it has a letter (unlike IPv4) and no colon."""
+    """Return whether ``text`` is an interface name rather than an address: it has a letter and no colon."""
     fits = re.fullmatch(r"[^\s/:]{1,127}", text)  # an interface's altname can have 127 characters
     return fits is not None and re.search("[A-Za-z]", text) is not None
 
 
 def seeds_family(seeds: tuple[str, ...]) -> int:
-    """Return the address family (4 or 6) of the seeds, or 0 if there are none, a mix, or names.
+    """Return 4 or 6 if all seeds are addresses of that IP family, and otherwise 0.
 
     A host gossips over one family and cannot reach seeds of the other.
     """

@@ -57,13 +57,13 @@ RESTART_ANNOUNCED_S = 30.0
 # with 100,000 endpoints, because the collector does not track records (model.py).
 GC_THRESHOLDS = (10_000, 2, 500)
 
-# The longest that the gossip timer may sleep, so that lag and clock checks run regularly. It is just over the
-# normal probe period. Probes alone are not enough: an unhealthy host probes up to nine times less often.
+# The longest that the gossip timer may sleep, because it also runs the checks of event loop lag and clock
+# jumps. Probes normally wake it sooner, but an unhealthy host probes up to nine times less often.
 WOKEN_S = 1.1 * PROBE_PERIOD_S
 
-LEAVE_LINGER_S = 1.0  # after leaving, the daemon runs this long so that the update spreads
-# How long a worker thread can hold the GIL after each system call of the event loop. With Python's default of
-# 5 ms, the delays add up to 50 ms and more.
+LEAVE_LINGER_S = 1.0  # after leaving, the daemon runs this long so that all hosts hear that it left
+# The event loop releases the GIL at every system call, and may then wait this long to get it back from a
+# worker thread. With Python's default of 5 ms, those waits add up to 50 ms and more.
 SWITCH_INTERVAL_S = 0.001
 
 M_MMAP_THRESHOLD = -3  # mallopt(3)
@@ -81,7 +81,7 @@ def main(settings: Settings, source: Path) -> bool:
     logging.configure(settings.log)
     signal.signal(signal.SIGHUP, signal.SIG_IGN)  # ignore SIGHUP until the daemon is ready to reload
     gc.set_threshold(*GC_THRESHOLDS)
-    mallopt = getattr(ctypes.CDLL(None), "mallopt", None)  # musl has none, and returns large blocks anyway
+    mallopt = getattr(ctypes.CDLL(None), "mallopt", None)  # musl lacks it, but unmaps large blocks by itself
     if mallopt:
         mallopt(M_MMAP_THRESHOLD, MAPPED_MIN_BYTES)
     sys.setswitchinterval(SWITCH_INTERVAL_S)
@@ -216,7 +216,7 @@ def _docker(cluster: Cluster, passed: PassedSockets, watchdog: Watchdog) -> Dock
 
 
 async def _until_stopped(cluster: Cluster) -> None:
-    """Wait for SIGTERM, SIGINT or leave. A signal leaves the data plane in place; leave has removed it."""
+    """Wait for SIGTERM, SIGINT or `meshctl leave`. After a signal, containers stay connected."""
 
     async def signalled(scope: trio.CancelScope) -> None:
         with trio.open_signal_receiver(signal.SIGTERM, signal.SIGINT, signal.SIGHUP) as signals:

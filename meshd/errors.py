@@ -1,8 +1,8 @@
 """meshd's exception classes, organised by who is at fault.
 
-Every error that can reach a user states the problem, who is at fault, what was left unchanged, and what to do
-next. The class gives the fault, ``what`` the problem and its effect, and ``hint`` the next step. The classes
-know nothing of HTTP or exit codes; ``http/errors.py`` maps ``code`` to a status.
+An error's class says who is at fault. Its ``what`` states the problem and what was left unchanged, and its
+``hint`` says what to do next. The classes know nothing of HTTP or exit codes; ``http/errors.py`` maps an
+error's ``code`` to an HTTP status.
 """
 
 from collections.abc import Iterable, Sequence
@@ -20,7 +20,7 @@ class MeshdError(Exception):
         super().__init__(what)
         self.what = what  # a one-line description, without a trailing full stop
         self.hint = hint  # the suggested next step, or ""
-        self.lines = lines  # commands or file lines that the hint refers to
+        self.lines = lines  # commands or configuration lines that are printed after the hint
         if code is not None:
             self.code = code
 
@@ -98,5 +98,5 @@ class KernelError(MeshdError):
         self.problem = f"{what}: {words}" if words else what  # ``what`` without the remedy
         super().__init__(f"{self.problem}; run: {remedy}" if remedy else self.problem, hint)
         self.errno = errno  # positive
-        self.words = words  # the kernel's extended acknowledgement, or strerror
+        self.words = words  # the kernel's own error message (netlink extack), or strerror
         self.remedy = remedy  # the command that fixes the cause, or ""

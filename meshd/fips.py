@@ -1,7 +1,8 @@
 """Refuses to start if the crypto libraries withhold an algorithm that meshd needs, as in FIPS mode.
 
-The algorithms are part of the wire and disk formats, so there is no substitute. Each one is tried rather
-than inferred from the kernel's FIPS flag, because distributions differ in what the flag disables."""
+The algorithms are part of the wire and disk formats, so there is no substitute. This module tries each
+algorithm instead of reading the kernel's FIPS flag, because distributions differ in what the flag disables.
+"""
 
 import hashlib
 from collections.abc import Callable

@@ -26,7 +26,7 @@ class Seed(NamedTuple):
 def parse(text: str, port: int) -> Seed:
     """Parse HOST or HOST:PORT, with ``port`` as the default.
 
-    Raises ValueError with a message that is worded to follow the quoted text.
+    Raises ValueError with a message such as "is not HOST:PORT". The caller puts ``text`` in front of it.
     """
     # Without brackets, the last group of an IPv6 address would be mistaken for the port.
     if text.count(":") > 1 and not text.startswith("["):
@@ -51,9 +51,6 @@ def parse(text: str, port: int) -> Seed:
 
 
 def _is_name(host: str) -> bool:
-    """Return whether ``host`` is a name. Resolvers treat text that ends in a number as an address.
-
-    See RFC 3696, section 2.
-    """
+    """Return whether ``host`` is a DNS name. A name cannot end in a numeric label (RFC 3696, section 2)."""
     last = host.rstrip(".").rpartition(".")[2]
     return _NAME.fullmatch(host) is not None and _NUMBER.fullmatch(last) is None

@@ -1,6 +1,6 @@
 """Start-up: loads the state and identity, binds the sockets, and builds the cluster object.
 
-Every start is a recovery, however the previous daemon ended. The kernel's objects are read and adopted later
+Start-up is the same after a crash as after a clean stop. The kernel's objects are read and adopted later
 (runtime/reconcile.py).
 """
 
@@ -207,7 +207,7 @@ def _drivers(host: Host, place: Sockets, watch: Watch, watchdog: Watchdog, clust
 
 
 def report_state(cluster: Cluster, host: Host) -> None:
-    """Report lost, restored or cloned state. After a loss, make the node distrust the remaining state."""
+    """Report lost, restored or cloned state. After a loss, make this host resync with its peers."""
     who, journal, now = host.who, host.journal, cluster.now()
     for note in journal.notes:
         log.warning("state", note=note)
@@ -216,8 +216,8 @@ def report_state(cluster: Cluster, host: Host) -> None:
             "this host has an identity but neither journal nor snapshot: its state was lost", now
         )
     cluster.part(Adoption).may_be_old = not journal.had_copy
-    # After a reboot (no boot copy) or data loss, the state on disk may be outdated, as if restored from a
-    # backup.
+    # The copy of the state in run_dir is gone after a reboot. Without it, or after data loss, meshd cannot
+    # rule out that the disk was restored from a backup.
     if not journal.had_copy or journal.lost:
         cluster.node.freshness.doubt(now)
     if journal.lost:
@@ -250,7 +250,7 @@ def _check_not_forgotten(store: Store, me: HostId, state_dir: Path) -> None:
 
 
 def load_ring(path: Path, state_dir: Path) -> keys.Keyring:
-    """Return the live keyring in ``state_dir``. The first start copies it from the operator's file."""
+    """Return the keyring stored in ``state_dir``. At the first start, copy it there from ``path``."""
     live = state_dir / "keyring"
     kept = files.read(live)
     if kept is not None:

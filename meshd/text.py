@@ -42,7 +42,7 @@ def lookalike(character: str) -> str | None:
 
 
 def plain(text: str) -> str:
-    """Replace lookalikes with ASCII. Use this only for formats that are pure ASCII."""
+    """Replace characters that resemble ASCII, such as curly quotes. Use only for pure ASCII formats."""
     return "".join(c if (meant := lookalike(c)) is None else meant for c in text)
 
 

@@ -10,10 +10,10 @@ from meshd.text import first_lookalike
 
 SHOWN_CHARS = 20
 QUOTES = 'strings need straight quotes: name = "host1"; numbers, true and false need none'
-KEY_PARTS_MAX = 32  # tomllib takes quadratic time in the number of parts: 2 s for 30,000
+KEY_PARTS_MAX = 32  # parts of a dotted key; tomllib takes quadratic time, 2 s for 30,000 parts
 _PART = r"""[ \t]*(?:[\w-]+|"(?:[^"\\\n]|\\.)*"|'[^'\n]*')[ \t]*"""
-# The limit on key parts after a brace or comma, as in an inline table. It is higher because the match may be
-# a dotted name in a comment, and no DNS name has this many parts.
+# The same limit for a dotted key after "{" or ",", as in an inline table. It is higher because the pattern
+# can also match a DNS name in a comment, and no DNS name has this many parts.
 INLINE_PARTS_MAX = 128
 _TOO_DEEP = re.compile(
     rf"^[ \t]*+\[{{0,2}}(?:{_PART}\.){{{KEY_PARTS_MAX}}}|[{{,](?:{_PART}\.){{{INLINE_PARTS_MAX}}}",
@@ -22,7 +22,7 @@ _TOO_DEEP = re.compile(
 
 
 def read(text: str, source: str) -> dict[str, Any]:
-    """Parse TOML text, and refuse strings that have lookalikes or stray spaces. Raises ConfigError."""
+    """Parse TOML text. Raises ConfigError, also if a string has stray spaces or lookalikes of ASCII."""
     found = parse(text, source)
     try:
         blemished = next(_with_lookalikes(found), "")
@@ -72,7 +72,10 @@ def _with_lookalikes(value: Any, key: tuple[str, ...] = ()) -> Iterator[str]:
 
 
 def blemish(value: str) -> str:
-    """Describe a lookalike character or stray space, or return "". Paths may have any visible character."""
+    """Describe a stray space or a lookalike of an ASCII character in ``value``, or return "".
+
+    In a path, only invisible characters count as lookalikes.
+    """
     is_path = value.startswith("/")
     odd = first_lookalike("".join(c for c in value if not (is_path and c.isprintable())))
     return odd or ("leading or trailing white space: remove it" if value != value.strip() else "")

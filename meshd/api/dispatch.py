@@ -72,7 +72,7 @@ class _Named(msgspec.Struct):
 
 
 def object_of(request: Request, route: Route) -> str:
-    """Name the object of a change for the audit log, from the path's last segment or else from the body."""
+    """Name what a request acts on, for the audit log. Uses the path's last segment, or else the body."""
     if route.variable:
         return request.path.rpartition("/")[2][:QUOTED_MAX_CHARS]
     try:

@@ -15,7 +15,7 @@ from meshd.runtime import sockets
 from meshd.runtime.cluster import Cluster
 
 ALARM = AlarmKind("metrics", check="settings")
-SOMEBODY = Peer(uid=65534, gid=65534, pid=0)  # a remote peer has no local ids, so use those of `nobody`
+SOMEBODY = Peer(uid=65534, gid=65534, pid=0)  # a TCP client has no local ids, so use those of `nobody`
 
 
 async def serve(cluster: Cluster) -> None:

@@ -30,7 +30,7 @@ async def open_api(
     """Listen on the sockets that systemd ``passed`` for the API, or else at ``run_dir``/api.sock.
 
     Root and the daemon's user have full access, and the group meshd, if it exists, may read. ``run_dir`` is
-    created if it is missing, as happens without a unit.
+    created if it is missing, as when systemd did not start the daemon.
 
     Raises Conflict if another daemon is serving there, and Unavailable if the socket cannot be created.
     """

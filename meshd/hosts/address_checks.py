@@ -29,7 +29,7 @@ Even a host that gets no answers sends one every few seconds.
 
 
 def families(me: Member, others: Iterable[Member]) -> Alarm | None:
-    """Return an alarm about hosts that use the other address family."""
+    """Return an alarm about peers that use IPv6 while this host uses IPv4, or the reverse."""
     apart = [member for member in others if len(member.facts.address) != len(me.facts.address)]
     if not apart:
         return None
@@ -77,10 +77,10 @@ def unanswered(me: Member, others: Iterable[Member], seen: Mapping[HostId, bytes
 
 
 class Recurring(Generic[T]):
-    """Keeps observations that were made at least twice, until they have not recurred for HEARD_S.
+    """Filters out one-off observations: an observation counts once it has been made twice.
 
-    A single mismatch proves nothing, because a host may just have changed its address, and its new record may
-    still be in flight.
+    It is forgotten after HEARD_S without a repeat. One unexpected source address proves nothing, because the
+    sender may just have changed its address, and its new record may still be in flight.
     """
 
     def __init__(self) -> None:
@@ -102,7 +102,7 @@ class Translated:
         self._astray: Recurring[tuple[HostId, bytes, bytes]] = Recurring()
 
     def look(self, others: Collection[Member], heard: Mapping[HostId, Address], now: float) -> Alarm | None:
-        """Return an alarm about hosts behind NAT. ``heard`` has the source of each host's last datagram."""
+        """Return an alarm about hosts behind NAT. ``heard`` maps each host to its latest source address."""
         facts = {member.id: member.facts for member in others}
         found = [
             (member.id, member.facts.address, heard[member.id].packed)
@@ -136,10 +136,10 @@ class SharedAddresses:
         self._after_me: set[HostId] = set()
 
     def look(self, me: Member, others: Collection[Member], now: float, *, settled: bool) -> Alarm | None:
-        """Return an alarm if two hosts keep sending from one address, or another host has this host's.
+        """Return an alarm if two peers keep sending from one address, or a peer claims this host's address.
 
-        A reinstalled host raises no alarm, because its old identity is never heard after the new one.
-        ``settled`` means that this host is in sync, so that any record it receives is really new.
+        A reinstalled host raises no alarm, because its old identity has stopped sending. ``settled`` means
+        that this host is in sync, so a changed membership record is news and not just catching up.
         """
         at: dict[bytes, list[Member]] = {}
         for member in others:
@@ -158,7 +158,7 @@ class SharedAddresses:
         )
 
     def _taken(self, mine: Collection[Member], others: Collection[Member], *, settled: bool) -> list[str]:
-        """List the hosts that claimed this host's address while it was running, and so cannot reach it."""
+        """Name the peers that began to advertise this host's own address while this host was running."""
         claims = {member.id: (member.incarnation, member.facts.address) for member in others}
         if self._claims is not None:
             self._after_me |= {each.id for each in mine if self._claims.get(each.id) != claims[each.id]}
@@ -174,7 +174,6 @@ def _spoke(member: Member, since: float | None) -> bool:
 
 
 def _listed(members: Iterable[Member]) -> str:
-    """Format hosts with their name, short id and address."""
     names = sorted(f"{m.facts.name} ({text_id(m.id)[:8]} at {text_ip(m.facts.address)})" for m in members)
     return text_first(names, PEERS_NAMED_MAX)
 
@@ -188,7 +187,7 @@ class AddressChecks:
     def look(self, cluster: Cluster, heard: Mapping[HostId, Address], *, settled: bool) -> None:
         """Raise or clear the alarms.
 
-        ``heard`` has the source of each host's last datagram. ``settled`` means that this host is in sync.
+        ``heard`` maps each host to its latest source address. ``settled`` means that this host is in sync.
         """
         me, now, gone = cluster.members[cluster.me], cluster.now(), cluster.gone()
         others = [member for member in cluster.members.values() if member is not me and member.id not in gone]

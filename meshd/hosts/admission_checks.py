@@ -1,6 +1,6 @@
 """Explains why this host is not admitted, or has lost a network because of an expulsion.
 
-Also reads the new token that a repeated `meshctl join` writes.
+Also reads the new token when `meshctl join` is run again on a host that was already set up.
 """
 
 import os
@@ -22,12 +22,13 @@ from meshd.wire.key_exchange import Answer
 REFUSED = AlarmKind("invitation", check="peers", fatal=True)
 STRANDED = AlarmKind("withdrawn-networks", check="networks")
 UNANSWERED_S = 10.0  # a host that has heard no peer for this long raises an alarm
-# A host without peers blames an outdated key if it got a datagram with an unknown key this recently.
+# If no peer answers, and a datagram with an unknown key arrived within this time, the alarm says that this
+# host's ring key may be outdated.
 UNREADABLE_S = 60.0
 
 REJOIN = "get a new token with `meshctl token` on a member, then run here"
 JOIN = "meshctl join TOKEN"
-# `meshctl join` recognises the following texts by their first words.
+# `meshctl join` matches the first words of these messages, so keep those words unchanged.
 TOKENS = {
     Answer.USED_UP: "the token is single-use, and another host has already joined with it",
     Answer.EXPIRED: "the token has expired",
@@ -50,7 +51,7 @@ def look(cluster: Cluster) -> None:
 
 
 def _refused(cluster: Cluster) -> Alarm | None:
-    """Explain why a member last refused to admit this host, unless a member has talked to it since."""
+    """Return an alarm about the latest refusal to admit this host, unless a member has answered since."""
     refusal = cluster.node.ring_talk.refusal
     if refusal is None or refusal.at < cluster.node.heard_at:
         return None
@@ -76,7 +77,7 @@ def _refused(cluster: Cluster) -> Alarm | None:
 
 
 def _unanswered(cluster: Cluster) -> Alarm | None:
-    """Explain why this host gets no answers. Peers that lack its key cannot send it a refusal."""
+    """Return an alarm if no peer answers. A peer that lacks this host's key cannot even send a refusal."""
     node, now = cluster.node, cluster.now()
     if now - max(node.heard_at, cluster.started_at) < UNANSWERED_S:
         return None
@@ -101,7 +102,10 @@ def _rejoin(summary: str) -> Alarm:
 
 
 def check_stranded_networks(cluster: Cluster) -> None:
-    """Raise or clear the alarm about local endpoints whose network was withdrawn. Call when in sync."""
+    """Raise or clear the alarm about local endpoints whose network was removed by an expulsion.
+
+    Call only while this host is in sync.
+    """
     networks = cluster.endpoints.networks_of(cluster.me) if cluster.node.authority.rolls else ()
     gone = sorted(id_ for id_ in networks if id_ not in cluster.claims and id_ not in cluster.kept)
     endpoints = [(network, id_) for network in gone for id_ in cluster.endpoints.at(network, cluster.me)]
@@ -121,7 +125,7 @@ def check_stranded_networks(cluster: Cluster) -> None:
 
 
 def read_token(keyring: Path) -> NewToken | None:
-    """Read the token from a repeated `meshctl join`, if there is one. Blocks. Raises ConfigError."""
+    """Read the token that `meshctl join` saved for a rejoin, or return None. Blocks. Raises ConfigError."""
     seeds = founding.read(keyring).seeds
     if not seeds or not os.access(keyring, os.F_OK):
         return None

@@ -3,12 +3,13 @@
 Some NICs and hypervisors compute checksums inside a tunnel incorrectly. Pings then pass, but TCP and UDP do
 not.
 
-The test sends a UDP packet from this host's own overlay address (--host-access) to a closed port on another
-host's. The remote kernel replies "port unreachable" only if the checksum is right. A control packet that
-needs no offload distinguishes a bad checksum from a blocked path. Over IPv4 it has no checksum; over IPv6,
-which requires one, this host's kernel computes it. So the test covers this host's NIC, and over IPv4 also the
-path up to the remote kernel. Without such addresses nothing is tested: meshd does not probe containers, and
-packets within one machine would not pass the NIC.
+The test needs an overlay on which two hosts have addresses of their own (--host-access), because meshd does
+not probe containers. This host sends a UDP packet to a closed port on the other host, whose kernel replies
+"port unreachable" only if the checksum is right.
+
+If no reply comes, a control packet that bypasses offload shows whether the path is simply blocked. Over IPv4
+the control packet has no checksum, so the test covers the whole path. IPv6 requires a checksum, so this
+host's kernel computes it, and the test covers only this host's NIC.
 
 Segmentation offload (TSO, UDP_SEGMENT) is not tested. TCP does not answer without a connection, and user
 space cannot see whether the NIC or the kernel segmented UDP inside a tunnel.
@@ -31,7 +32,7 @@ from meshd.runtime.tables import Tables
 OFFLOAD_PORT = 9  # discard (RFC 863): rarely open, and silent if it is
 
 OFFLOAD_PERIOD_S = 5.0  # interval between tests; each sends 2 packets to one host, over IPv4 or IPv6
-OFFLOAD_TRIES = 3  # checksums count as wrong after this many lost test packets, if control packets pass
+OFFLOAD_TRIES = 3  # lost test packets after which checksums count as wrong, provided that the path works
 OFFLOAD_ANSWER_S = 0.5  # how long to wait for "port unreachable", which takes one round trip
 OFFLOAD_HOSTS_NAMED = 4  # hosts listed in one line of `status`
 
@@ -59,7 +60,7 @@ class Offload:
             await trio.sleep_until(wakeups.after(OFFLOAD_PERIOD_S))
 
     async def look(self, cluster: Cluster, ask: Callable[[bytes, bytes, bool], Awaitable[bool]]) -> None:
-        """Run the next test, and raise or clear the alarm. ``ask`` is normally ``answered``."""
+        """Test the next host, and raise or clear the alarm. ``ask`` sends one packet (see ``answered``)."""
         ways = dict(_ways(cluster))
         for seen in (self._found, self._turn):
             for way in seen.keys() - ways.keys():
@@ -78,7 +79,7 @@ class Offload:
         return next((each for each in outcomes if each in self._found.values()), "untested")
 
     def detail(self, name: Callable[[HostId], str]) -> str:
-        """Describe the results behind the outcome."""
+        """Return one line that names the hosts with right, wrong and untested checksums."""
         tried = {each: self._hosts(each, name) for each in ("wrong", "right", "untested")}
         if not self._found:
             return "no network with --host-access has endpoints both here and on another live host"
@@ -90,7 +91,7 @@ class Offload:
         )
 
     def _hosts(self, outcome: str, name: Callable[[HostId], str]) -> list[str]:
-        """Name the hosts with this outcome, adding the family if a host's two families differ."""
+        """Name the hosts with this outcome, adding "(IPv4)" or "(IPv6)" if it holds for only that family."""
         ways = [way for way, found in self._found.items() if found == outcome]
         several = {host for (host, _), found in self._found.items() if found != outcome}
         return sorted({name(h) + (f" ({FAMILIES[family]})" if h in several else "") for h, family in ways})
@@ -123,8 +124,8 @@ async def trial(
 ) -> Outcome:
     """Test whether checksums arrive intact.
 
-    They count as wrong only if the test packet fails OFFLOAD_TRIES times, while the control packet is
-    answered before and after each try.
+    They count as wrong only if the packet with an offloaded checksum is lost OFFLOAD_TRIES times, while a
+    control packet without offload is answered before and after each try.
     """
     if await ask(source, target, True):
         return "right"
@@ -139,9 +140,9 @@ async def trial(
 async def answered(source: bytes, target: bytes, offload: bool) -> bool:
     """Send one packet to a host's overlay address, and return whether its kernel accepted it.
 
-    With ``offload``, the NIC computes the checksum as usual. Otherwise an IPv4 packet has none, and an IPv6
-    packet is written in pieces, which makes the kernel compute it (ip6_output.c, __ip6_append_data). The
-    kernel also does so for pings, but ping sockets are restricted (ping_group_range).
+    With ``offload``, the NIC computes the checksum as usual. Without it, an IPv4 packet is sent with no
+    checksum. An IPv6 packet is written in two pieces, which makes the kernel compute the checksum
+    (ip6_output.c, __ip6_append_data). A ping would do too, but needs a permission (ping_group_range).
     """
     family = trio.socket.AF_INET if FAMILIES[len(source)] == "IPv4" else trio.socket.AF_INET6
     try:
@@ -167,7 +168,7 @@ async def answered(source: bytes, target: bytes, offload: bool) -> bool:
 
 
 def trouble(devices: Sequence[Device], wrong: Sequence[str]) -> Alarm:
-    """Describe the fault and the commands that disable checksum offload."""
+    """Return the alarm about wrong checksums, with the ethtool commands that disable offload."""
     off = [
         shell.command("ethtool", "-K", each.name)
         + "".join(f" {name} off" for name in CHECKSUMS + TUNNELS if name in each.active)

@@ -1,9 +1,9 @@
 """Detects another daemon with this host's identity, after a disk was copied with its machine-id.
 
-A host that starts at a different address than its record shows first sends a HELLO to the old address. If a
-daemon with the same identity answers, the starting host is the copy, and takes a new identity. Two such
-daemons that are already running learn of each other through their records, and swim/own.py decides which one
-continues.
+If a host starts and finds that its address differs from the one in its record, it sends a HELLO to the
+recorded address. If a daemon with the same identity answers, the starting host is the copy, and takes a new
+identity. Two such daemons that are already running learn of each other through their records, and swim/own.py
+decides which one continues.
 """
 
 import os
@@ -74,9 +74,10 @@ async def give_way(state_dir: str, where: str) -> None:
 
 
 async def answers(udp: socket.socket, me: HostId, ring: Keyring, there: Address) -> bool:
-    """Return whether a daemon with this identity runs at ``there``. A challenge rules out replays.
+    """Return whether a daemon with this host's identity answers at ``there``.
 
-    ``udp`` is the gossip socket, which nothing else reads yet.
+    The answer must match a fresh challenge, so a replayed datagram does not count. ``udp`` is the gossip
+    socket, which nothing else reads yet.
     """
     sealer = Sealer(me, os.urandom(16), ring, os.urandom, lambda: 0, lambda _: 0)
     for _ in range(TRIES):

@@ -18,9 +18,9 @@ DEFAULT = "default"
 class Setting(msgspec.Struct, frozen=True):
     """One setting.
 
-    ``key`` has the form ``table.key``. ``source`` is "default" or the file's path. ``next`` is the value now
-    in the file, or the default. If it differs from ``value``, ``change`` says what applies it: "reload" or
-    "restart".
+    ``key`` has the form ``table.key``, and ``value`` is the value in effect. ``source`` is "default" or the
+    configuration file's path. ``next`` is the value that the file would give now. If ``next`` differs from
+    ``value``, ``change`` says whether a "reload" or a "restart" is needed to apply it.
     """
 
     key: str
@@ -63,7 +63,7 @@ def _read(source: Path) -> tuple[dict[str, Any], dict[str, Any]]:
 
 
 def _found_out(cluster: Cluster) -> dict[str, str]:
-    """Return the detected values of settings that are not configured."""
+    """Return the values that the daemon has chosen itself for settings that are unset."""
     me = cluster.members[cluster.me]
     told = {"host.name": me.facts.name, "gossip.advertise": me.address.host}
     return told if cluster.settings.gossip.advertise else {**told, "gossip.bind": me.address.host}

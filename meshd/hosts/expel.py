@@ -1,7 +1,9 @@
 """Expels a host that is no longer trusted: stolen, sold or broken into (`meshctl expel`).
 
-The daemon drafts the expulsion and its roll, meshctl signs both with the operator's code, and the daemon
-commits them. No host keeps the code, because a stolen member could otherwise expel the others first."""
+The daemon drafts the expulsion and its roll (the list of hosts and records that stay). meshctl signs both
+with a secret code that the operator enters, and the daemon commits them. No host stores that code, because a
+thief with one host could otherwise expel all the others.
+"""
 
 from collections.abc import Collection, Sequence
 from typing import Annotated
@@ -36,7 +38,7 @@ class Staying(msgspec.Struct, frozen=True):
     joined: float | None
     through: str  # the member that admitted it
     token: str  # the id of the token that it joined with; "" for the shared token
-    upgraded: bool  # whether its version enforces rolls
+    upgraded: bool  # whether its meshd version rejects hosts that an expulsion's roll does not list
 
 
 class Draft(msgspec.Struct, frozen=True):
@@ -47,7 +49,9 @@ class Draft(msgspec.Struct, frozen=True):
     number: int  # the expulsion's serial number
     text: str
     operator: str  # the operator's public key, against which the signatures are checked
-    roll: str = ""  # the encoded roll, which the client sends back unchanged; "" if the cluster is too large
+    # The encoded roll (the list of hosts and records that stay), which the client sends back unchanged. It is
+    # "" if the cluster is too large for a roll.
+    roll: str = ""
     roll_text: str = ""
     staying: list[Staying] = []
     left_out: list[str] = []  # names of the other hosts that will need a new token to return
@@ -56,7 +60,8 @@ class Draft(msgspec.Struct, frozen=True):
 class ExpelRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The body of POST /v1/expel.
 
-    Earlier clients send no roll. Then only the expelled host's own identity is shut out.
+    Older clients send no roll (the signed list of hosts that stay). The cluster then rejects only the
+    expelled host's id, and not other identities that an attacker may have created with its key.
     """
 
     host: str
@@ -118,8 +123,8 @@ def staying(cluster: Cluster, expelled: HostId, without: Collection[HostId] = ()
 async def expel(cluster: Cluster, request: ExpelRequest) -> tuple[Member, list[Handed]]:
     """Expel a host and rotate the ring key. Return the host and the new owners of its address blocks.
 
-    Repeating an expulsion changes nothing, unless the earlier one lacks its roll or the new roll leaves out
-    more hosts. Raises NotFound, BadRequest, Conflict, Unavailable.
+    Expelling a host again changes nothing, unless the first expulsion's roll is missing or the new roll
+    excludes more hosts. Raises NotFound, BadRequest, Conflict, Unavailable.
     """
     member, node = _named(cluster, request.host), cluster.node
     signature = bytes.fromhex(request.signature)
@@ -136,14 +141,14 @@ async def expel(cluster: Cluster, request: ExpelRequest) -> tuple[Member, list[H
         ringkeys.check_all_follow(cluster, without={member.id, *off_the_roll})
     items = records.records(node, member.id, request.number, signature, roll, cluster.wall_ms())
     handed = await give_up(cluster, member, items)
-    # If records of an expulsion are still missing, a periodic job rotates the key once they arrive.
+    # Rotating needs the records of all expulsions. If some are missing, a periodic job rotates later.
     if node.ring.can_make(node.authority):
         await ringkeys.change(cluster)
     return member, handed
 
 
 def _covered(cluster: Cluster, earlier: bytes, roll: Roll) -> bool:
-    """Return whether an earlier expulsion has its roll, and the new roll leaves out no further member."""
+    """Return whether the roll with the id ``earlier`` is stored, and ``roll`` excludes no further member."""
     listed = rolls.Listed(roll).hosts
     return earlier in cluster.node.authority.rolls and all(
         each.id in listed for each in records.remaining(cluster.node)

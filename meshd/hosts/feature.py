@@ -62,8 +62,8 @@ def _hooks(cluster: Cluster) -> Hooks:
     def ring_changed(event: node.RingChanged) -> None:
         cluster.background(cluster.part(RingFile).keep, cluster)
         recheck_admission(event)
-        # After an expulsion only the new key remains. Close all streams, since the expelled host may have
-        # one.
+        # A rotation that leaves only one key follows an expulsion. The expelled host may still have a stream
+        # open, so close them all.
         if event.rotated and len(event.ring.keys) == 1:
             cluster.streams.drop()
         if event.rotated:

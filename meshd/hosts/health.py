@@ -24,7 +24,7 @@ STATUS_S = 5.0  # interval for updating the status line that `systemctl status` 
 
 
 def problems(cluster: Cluster) -> list[Alarm]:
-    """Return the active alarms, plus the problems that are only detected on request."""
+    """Return the active alarms, plus problems that are not stored as alarms but computed on each call."""
     found = [*cluster.alarms.active(), *map(MISMATCH, cluster.part(MtuWatch).lines())]
     found += encryption.health(cluster)
     if cluster.forwarding is not None:
@@ -78,7 +78,7 @@ def check_disk(cluster: Cluster) -> None:
 
 
 def shut(failures: Mapping[Op, MeshdError]) -> Alarm | None:
-    """Describe a foreign chain that drops forwarded packets and refused our accept rules."""
+    """Return an alarm if meshd could not add its accept rules to another firewall's forward chain."""
     found = [(op, error) for op, error in failures.items() if isinstance(op, PutForwardAccepts)]
     for op, error in found[:1]:
         more = f" (meshctl diff has {len(found) - 1} more)" if len(found) > 1 else ""

@@ -23,7 +23,8 @@ from meshd.wire.keys import SECRET_BYTES, RingKey
 
 log = structlog.get_logger()
 
-REMEMBERED_MS = 24 * 3600 * 1000  # how long an invalid token is kept, to explain its refusal
+# How long a used, expired or revoked token is kept, so that a host that presents it is told why it fails.
+REMEMBERED_MS = 24 * 3600 * 1000
 LONGEST_S = 366 * 24 * 3600
 NAMED_MAX = 5
 STATES = {
@@ -52,7 +53,7 @@ class ListedToken(msgspec.Struct, frozen=True):
 
     id: str
     kind: str  # shared, once or expiring
-    state: str  # a value of STATES
+    state: str  # valid, used, expired, revoked or outdated
     host: str  # the host that created the token and admits hosts with it; "" for the shared token
     created: float | None
     expires: float | None
@@ -89,7 +90,7 @@ def _long_over(cluster: Cluster, item: Item, now_ms: int) -> bool:
 
 
 async def bind_earlier(cluster: Cluster) -> None:
-    """Make tokens that an earlier version created end with the next rotation of the ring key.
+    """Tie tokens from an older meshd version to the current ring key, so that a rotation invalidates them.
 
     Call at start. Raises Unavailable (disk).
     """
@@ -171,7 +172,6 @@ def _shown(cluster: Cluster, item: Item) -> ListedToken:
 
 
 async def _revoke(cluster: Cluster, id_: str) -> list[ListedToken]:
-    """Revoke this host's tokens with this id, and return them."""
     async with _one_at_a_time:
         now_ms = cluster.wall_ms()
         meant = [item for item in cluster.store.live(Kind.INVITATION) if token_id(item) == id_]

@@ -1,8 +1,8 @@
 """Removes a host from the cluster permanently, and transfers its address blocks.
 
-A host leaves by itself (``leave``), or an operator declares that it is off (``forget``) and its successors
-take its blocks (``take_over``). state/addresses/successors.py decides which hosts inherit, and
-node/takeover.py when.
+A running host leaves by itself (``leave``). If a host is off for good, an operator says so (``forget``), and
+its successors take its blocks (``take_over``). state/addresses/successors.py chooses the successors, and
+node/takeover.py decides when they may take the blocks.
 """
 
 import time
@@ -43,7 +43,7 @@ from meshd.swim.members import Member, State
 
 log = structlog.get_logger()
 
-# How long `leave` waits for attaches in progress. One that probes a LAN and asks peers takes seconds.
+# How long `leave` waits for attaches in progress. An attach takes seconds if it probes a LAN and asks peers.
 LEAVE_REST_S = 30.0
 LEAVE_REST_STEP_S = 0.02
 LEAVE_CONFIRM_S = 5.0  # how long `leave` waits for the successors to confirm the transferred blocks
@@ -103,8 +103,8 @@ async def leave(cluster: Cluster) -> Farewell:
 async def _at_rest(cluster: Cluster) -> None:
     """Wait for the attaches in progress. Raises Unavailable after LEAVE_REST_S.
 
-    Otherwise an attach could finish after the other endpoints were released, and its endpoint would keep an
-    address that now belongs to another host.
+    Without this wait, an attach could finish after `leave` has released all endpoints. The new endpoint would
+    then use an address that was transferred to another host.
     """
     with trio.move_on_after(LEAVE_REST_S):
         while not cluster.locks.at_rest:  # noqa: ASYNC110 - many things end it, and it runs only once
@@ -123,7 +123,10 @@ def _good_bye(cluster: Cluster) -> None:
 
 
 async def end_forgotten(cluster: Cluster, forgotten: Forgotten) -> None:
-    """Shut down this host, which was forgotten: wait until in sync, remove its kernel objects, and leave."""
+    """Stop this daemon after learning that an operator has forgotten this host.
+
+    First waits until this host is in sync, so that the reconciler may delete its kernel objects.
+    """
     cluster.alarms.report(FORGOTTEN(told(forgotten)))
     adopt_no_more(cluster)
     with trio.move_on_after(FORGOTTEN_LINGER_S):
@@ -137,8 +140,8 @@ async def end_forgotten(cluster: Cluster, forgotten: Forgotten) -> None:
 async def transfer(cluster: Cluster) -> Farewell:
     """Transfer all of this host's blocks to its successors.
 
-    Waits up to LEAVE_CONFIRM_S until the new owners, and the hosts that would inherit from them, have
-    confirmed the grants. Raises Unavailable (disk), with nothing transferred.
+    Waits up to LEAVE_CONFIRM_S for the new owners and their own successors to confirm that they have stored
+    the grants. Raises Unavailable on a disk error, in which case nothing was transferred.
     """
     alive = [host for host in relied_on(cluster) if host != cluster.me]
     if alive and (await peer_waits.unchecked(cluster) or cluster.alarms.state_in_doubt):
@@ -162,10 +165,11 @@ async def transfer(cluster: Cluster) -> Farewell:
 
 
 async def _write_roots(cluster: Cluster, creators: Collection[HostId]) -> None:
-    """Write the first grant of single addresses in the networks that these hosts created.
+    """Let successors inherit the unpaired addresses of the networks that ``creators`` created.
 
-    Single addresses are owned individually, not by index (state/addresses/singles.py). Successors can inherit
-    them only if that grant exists.
+    Such addresses are owned one by one instead of in blocks (state/addresses/singles.py). At first a
+    network's creator owns them all without any grant. This writes that grant, so that a successor can inherit
+    it.
     """
     for item in list(cluster.store.live(Kind.NETWORK)) if creators else ():
         if creator(cluster, item.id) in creators:
@@ -173,9 +177,9 @@ async def _write_roots(cluster: Cluster, creators: Collection[HostId]) -> None:
 
 
 def _given_before(tables: Tables) -> list[Item]:
-    """Return the grants that this host gave in networks where it no longer owns anything.
+    """Return the grants by which an earlier, interrupted `leave` gave away this host's blocks.
 
-    Such grants come from an interrupted `leave`, and this host may be the only one that knows of them.
+    No peer may have received them yet. They are this host's grants in networks where it owns nothing now.
     """
     given = [
         block.grant
@@ -235,13 +239,16 @@ async def give_up(cluster: Cluster, member: Member, records: Sequence[Item]) -> 
 
 
 def transferred(tables: Tables, giver: HostId) -> list[Handed]:
-    """Return the pending transfers of a forgotten host's blocks, and those that this host has taken over."""
+    """List the new owners of the forgotten host ``giver``'s blocks.
+
+    Covers the blocks that no host has taken over yet, and those that this host has taken over.
+    """
     due = transfers(tables.grants, _networks(tables), giver, lambda key: _successor(tables, key))
     return _show(tables, map(_grant, due)) + _taken_over(tables, giver)
 
 
 def awaited(cluster: Cluster) -> list[str]:
-    """Return the names of the failed members that hold up a takeover, if one is pending."""
+    """Name the failed members that must return before a forgotten host's blocks can be taken over."""
     networks = _networks(cluster)
     pending = any(cluster.grants.owned(network, host) for host in cluster.forgotten for network in networks)
     return peer_waits.absent(cluster) if pending else []
@@ -250,7 +257,7 @@ def awaited(cluster: Cluster) -> list[str]:
 async def take_over(cluster: Cluster) -> None:
     """Take over the blocks that this host inherits from forgotten hosts. Raises Unavailable (disk).
 
-    Call when a host was forgotten, and periodically, because a member that was off may have returned.
+    Call when a host was forgotten, and periodically: a takeover waits until every member has answered.
     """
     alarm = None
     if cluster.forgotten and not cluster.allocation_stopped:
@@ -277,21 +284,22 @@ def _waiting(hosts: Sequence[str]) -> Alarm | None:
 
 
 async def hand_back(cluster: Cluster) -> None:
-    """Give blocks back to a host that is no longer forgotten, because the host that forgot it was expelled.
+    """Return blocks that this host took over from a forgotten host, if that `forget` has been undone.
 
-    Call periodically. Raises Unavailable (disk).
+    A `forget` is undone when the host on which it was run is expelled. Call periodically. Raises Unavailable
+    (disk).
     """
     if cluster.allocation_stopped or not cluster.grants.provisional:
         return
     grants, marks = takeover.withdrawn(cluster.node, cluster.grants, _networks(cluster))
     for grant in grants:
-        cluster.grants.add(grant)  # before anything is awaited, so that no attach uses these blocks
+        cluster.grants.add(grant)  # add at once, so that no attach uses the block during the commit
     if marks:
         await cluster.commit(grants, marks)
 
 
 async def name_successors(cluster: Cluster) -> None:
-    """Name successors for networks that lack them, if this host is responsible for that.
+    """Appoint successors for networks that have too few, if this host owns the network's first index.
 
     Each successor must first confirm that it has all of the network's grants on disk. Call periodically,
     because membership changes. Raises Unavailable (disk).
@@ -309,14 +317,15 @@ async def name_successors(cluster: Cluster) -> None:
                 continue
             # If the grants changed during the wait, try again at the next call.
             if due(network) == item and book.sound_ones(network) == known:
-                # Add the grant before any await: from now on, the successors must confirm new owners.
+                # Add the grant before the commit yields, so that concurrent tasks already see the new
+                # successors.
                 book.add(item)
                 await cluster.commit([item])
             break
 
 
 async def _lacking(cluster: Cluster, hosts: Iterable[HostId], grants: Sequence[bytes]) -> set[HostId]:
-    """Return the hosts that fail to confirm these grants. Each batch has its own timeout."""
+    """Ask ``hosts`` to confirm that they have stored ``grants``, and return the hosts that do not in time."""
     for some in range(0, len(grants), GRANTS_ASKED):
         found = map(cluster.grants.grant, grants[some : some + GRANTS_ASKED])
         asked = [grant_item(grant) for grant in found if grant is not None]
@@ -331,7 +340,6 @@ def _successor(tables: Tables, key: bytes) -> HostId | None:
 
 
 def _taken_over(tables: Tables, host: HostId) -> list[Handed]:
-    """Return the blocks that this host has taken over from a forgotten host."""
     mine = [
         tables.grants.grant(block.grant)
         for network in _networks(tables)
@@ -341,15 +349,15 @@ def _taken_over(tables: Tables, host: HostId) -> list[Handed]:
 
 
 def _networks(tables: Tables) -> list[bytes]:
-    """Return the ids under which grants are stored: two per network, for its blocks and single addresses."""
+    """Return two ids per network: one keys its grants of blocks, the other those of unpaired addresses."""
     return [id_ for item in tables.store.live(Kind.NETWORK) for id_ in (item.id, singles_of(item.id))]
 
 
 def named(tables: Tables, host: str) -> Member:
     """Find a member by name, id or id prefix. Raises NotFound, Conflict.
 
-    A reinstalled host has the same name as its predecessor. So if several match, prefer those that are not
-    yet forgotten, and a failed host to one that left.
+    A reinstalled host has the same name as its predecessor. If several hosts match, forgotten ones are
+    ignored. Hosts that left are ignored too if a failed host matches.
     """
     meant = hosts_meant(host, {member.id: member.facts.name for member in tables.members.values()})
     named = [tables.members[each] for each in sorted(meant - tables.forgotten.keys() or meant)]
@@ -366,7 +374,10 @@ def named(tables: Tables, host: str) -> Member:
 
 
 def _show(tables: Tables, grants: Iterable[Grant]) -> list[Handed]:
-    """Describe grants for the operator, merging adjacent ones to one host and omitting single addresses."""
+    """Describe grants for the operator, as address ranges. Adjacent grants to the same host are merged.
+
+    Grants of individually owned addresses (state/addresses/singles.py) are left out.
+    """
     found: list[Grant] = []
     singles = {singles_of(item.id) for item in tables.store.live(Kind.NETWORK)}
     for grant in grants:

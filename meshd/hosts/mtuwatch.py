@@ -38,7 +38,7 @@ class MtuWatch:
                 cluster.events.publish("mtu-mended", **_fields(each))
 
     def lines(self) -> list[str]:
-        """Return a line for each mismatch, at most a handful."""
+        """Return one line for each path whose MTU is too small, up to MTU_HOSTS_NAMED."""
         more = len(self._found) - MTU_HOSTS_NAMED
         rest = [f"the MTU of {more} more paths is also too small"] if more > 0 else []
         return [*self._found][:MTU_HOSTS_NAMED] + rest

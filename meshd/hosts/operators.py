@@ -27,20 +27,27 @@ class OperatorRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """POST /v1/operator."""
 
     key: Key  # the public key to trust from now on
-    signatures: dict[str, Signature] = {}  # the new key's signatures of expulsions and rolls, by their ids
+    # The new key's signature for each existing expulsion and roll, keyed by the id of that record.
+    signatures: dict[str, Signature] = {}
     replace: bool = False  # trust ``key`` even if this host already trusts another one
     former: list[Key] = []  # earlier operator keys, from a join token, whose expulsions stay valid
 
 
 class RollText(msgspec.Struct, frozen=True):
-    """The text, in hex, that a new operator key must sign to keep a roll valid."""
+    """The text, in hex, that a new operator key must sign to keep an expulsion's roll valid.
+
+    A roll lists the hosts and records that stay after the expulsion.
+    """
 
     id: str
     text: str
 
 
 class Operator(msgspec.Struct, frozen=True):
-    """The operator's public key that this host trusts (empty if none), and the texts a new key must sign."""
+    """The operator's public key that this host trusts; ``key`` is empty if there is none.
+
+    ``expelled`` and ``rolls`` hold the texts that a replacement key must sign to keep past expulsions valid.
+    """
 
     key: str
     expelled: list[Draft]
@@ -63,7 +70,8 @@ def operator(cluster: Cluster) -> Operator:
 async def obey(cluster: Cluster, request: OperatorRequest) -> Operator:
     """Trust an operator's key from now on.
 
-    Raises Conflict if another is trusted, BadRequest, Unavailable (disk).
+    Raises Conflict if another key is trusted and ``replace`` is not set, BadRequest for an invalid signature,
+    and Unavailable on a disk error.
     """
     key = bytes.fromhex(request.key)
     if cluster.operator not in (b"", key) and not request.replace:
@@ -79,7 +87,7 @@ async def obey(cluster: Cluster, request: OperatorRequest) -> Operator:
 
 
 async def trust(cluster: Cluster, key: bytes, *also_former: bytes) -> None:
-    """Trust ``key``, and remember the present key as a former one. Raises Unavailable (disk)."""
+    """Trust ``key``, and keep the old key for verifying past expulsions. Raises Unavailable (disk)."""
     former = [*cluster.former_operators, *also_former, cluster.operator]
     await cluster.part(OwnRecord).trust(
         key, expulsion.former_operators(cluster.node, cluster.cluster_id, former, key)

@@ -23,14 +23,14 @@ class OwnRecord:
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
         self.facts: HostFacts | None = None  # the record that peers should have; None until start-up sets it
-        # the time by which peers know which operator key this host trusts
+        # The time from which peers can be assumed to know this host's current operator key.
         self.operator_since = cluster.now()
 
     async def publish(self, facts: HostFacts | None, draining: bool | None = None) -> None:
         """Publish this host's record if it has changed.
 
-        The floor is never lowered, and fields written by a newer version are preserved. If ``draining`` is
-        None, the current value is kept. Raises Unavailable on a disk error.
+        The record's floor is never lowered, and fields that a newer meshd version wrote are preserved. If
+        ``draining`` is None, the current value is kept. Raises Unavailable on a disk error.
         """
         if facts is None:
             raise Unavailable("meshd is still starting; nothing was changed", "try again in a moment")
@@ -46,10 +46,10 @@ class OwnRecord:
         )  # fmt: skip
         if held is not None and held.body == self.facts and held.version.writer == cluster.me:
             return
-        # Use the wall clock, so that a host that lost its disk does not reuse a version for another record.
+        # Base the counter on the wall clock, so that it keeps rising even if this host loses its disk.
         counter = max(held.version.counter + 1 if held is not None else 0, cluster.wall_ms())
-        # The floor is the most significant part of the version, so a record with a lower floor, as from a
-        # host that lost its disk, never wins.
+        # Put the floor in the version's most significant field. Then a record with a lower floor, which a
+        # host may write after losing its disk, never replaces one with a higher floor.
         version = Version(
             max(held.version.incarnation if held is not None else 0, floor), counter, cluster.me
         )
@@ -58,8 +58,8 @@ class OwnRecord:
     async def uphold(self) -> None:
         """Republish this host's record if peers have a different one, as after a disk error or state loss.
 
-        This is skipped while a clone is running, because the two daemons would keep overwriting each other's
-        address on all hosts.
+        This is skipped while another daemon runs with this host's identity, because the two daemons would
+        keep overwriting each other's address on all hosts.
         """
         cloned = self._cluster.alarms.is_active(CLONED) and self._clone_silent_s <= CLONE_SILENT_S
         if self.facts is not None and not cloned:

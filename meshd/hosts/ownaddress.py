@@ -1,4 +1,4 @@
-"""Follows changes to this host's underlay address while the daemon runs (compare calico #8700).
+"""Follows changes to this host's underlay address while the daemon runs.
 
 The sockets are rebound first, so that the announcement to the peers is sent from the new address. The
 reconciler then updates the kernel from the new records. If the address disappears without a replacement, or
@@ -34,7 +34,7 @@ from meshd.swim.members import State
 
 log = structlog.get_logger()
 
-HOST_ROUTES_MAX = 64  # routed prefixes that a host publishes: the limit of HostFacts.routes
+HOST_ROUTES_MAX = 64  # the most route prefixes that a host lists in its record (HostFacts.routes)
 # Polling interval while this host has no usable address, because a restored default route sends no event.
 UNDERLAY_RETRY_S = 1.0
 
@@ -47,8 +47,8 @@ CARD_WAIT_S = 60.0
 def wanted(store: Store, me: HostId, bind_to: str | None, seeds: Iterable[Address]) -> AddressCriteria:
     """Return the criteria for choosing this host's address.
 
-    Until this host has reached a peer through its seeds, its previous address is ignored, since no peer knows
-    that address.
+    The previous address is normally preferred, because peers know it. It is ignored if this host has seeds
+    but has never reached a peer.
     """
     members = {
         item.id: item.body.address
@@ -83,10 +83,10 @@ def own_facts(store: Store, me: HostId) -> HostFacts | None:
 
 
 def at_start(kernel: Namespace, want: AddressCriteria, facts: HostFacts | None, mark: str) -> Underlay:
-    """Find the underlay at start.
+    """Find this host's underlay address and interface at start-up.
 
-    If this host's address is not configured yet, assume the one in ``facts``, since containers need the
-    daemon anyway. Raises KernelError, or ConfigError if there is no earlier address to assume.
+    If the address is not assigned yet, the previous one is assumed, so that the daemon can start and serve
+    local containers. Raises KernelError, or ConfigError if there is no previous address.
     """
     try:
         return kernel.underlay(want, mark)
@@ -102,7 +102,7 @@ def at_start(kernel: Namespace, want: AddressCriteria, facts: HostFacts | None, 
 
 
 def host_facts(cluster: Cluster, underlay: Underlay) -> HostFacts:
-    """Return this host's own record."""
+    """Build this host's record from its settings and its underlay."""
     pools = cluster.settings.pools
     drawn_from = [*map(ip_network, (*pools.v4, *pools.v6)), ula48(cluster.secret)]
     return HostFacts(
@@ -136,8 +136,8 @@ class OwnAddress:
         """Check the underlay now, after every change and every UNDERLAY_CHECK_S, for ever.
 
         Reading thousands of routes and devices occupies the kernel thread for 0.1 s or more, which delays
-        attaches. So each check is followed by a pause of COMPARE_REST times its duration, or RECONCILE_REST
-        times if nothing changes.
+        attaches. So the pause after a check is at least COMPARE_REST times as long as the check took. If no
+        change is reported, it is at least RECONCILE_REST times as long.
         """
         while True:
             self._wake = trio.Event()
@@ -149,10 +149,9 @@ class OwnAddress:
             rest = UNDERLAY_RETRY_S if lost else max(UNDERLAY_CHECK_S, RECONCILE_REST * took)
             with trio.move_on_after(rest):
                 await self._wake.wait()
-                await trio.sleep(EVENT_SETTLE_S)  # an address is replaced in several steps
+                await trio.sleep(EVENT_SETTLE_S)  # let the other events of an address change arrive
 
     async def _look(self) -> None:
-        """Read the underlay and apply any changes."""
         cluster = self._cluster
         in_kernel_thread = cluster.reconciler.in_kernel_thread
         try:
@@ -184,10 +183,10 @@ class OwnAddress:
             cluster.alarms.report(ALARM(summary, "check the cable, or run", remedy=set_up))
 
     def _two_networks(self, underlay: Underlay) -> Alarm | None:
-        """Return an alarm if a peer is on a subnet in which this host has another address.
+        """Return an alarm if a peer is on the subnet of a local address that this host does not gossip from.
 
-        This host does not switch to that address by itself, since peers know it by its current one. There is
-        no warning if the operator has set ``bind``.
+        meshd does not switch to the other address by itself, since peers know this host by its current one.
+        There is no warning if the operator has set ``bind``.
         """
         cluster = self._cluster
         if cluster.settings.gossip.bind is not None:
@@ -227,7 +226,7 @@ class OwnAddress:
         )
 
     def _rebind(self, address: Address) -> None:
-        """Move the sockets to another address. Raises ConfigError with nothing moved."""
+        """Move the gossip sockets to another address. On ConfigError, the old sockets stay in use."""
         udp = bind(address, socket.SOCK_DGRAM)
         try:
             tcp = bind(address, socket.SOCK_STREAM)

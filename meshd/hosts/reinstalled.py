@@ -1,8 +1,8 @@
 """Handles the old identity of a host that was reinstalled with an empty state_dir.
 
 The old identity stays in the records as a failed host and still owns its addresses. A new host with the same
-address, name and NIC is the same machine, so the old one cannot be running. The new host then forgets it as
-an operator would (leave.py), once its local endpoints are adopted or deleted.
+address, name and NIC is the same machine, so the old one cannot be running. The new host then runs `forget`
+on the old identity (leave.py), once all containers left on the machine have been adopted or disconnected.
 
 If the NIC is different or unknown, a copy of the old disk may still be running elsewhere with the same
 addresses. An operator must then confirm that it is not, and ``status`` shows the command.
@@ -33,7 +33,7 @@ ENDS_HERE = tuple(LINK.named(prefix)[1] for prefix in (names.VETH, names.PEER, n
 
 
 def replaced(members: Iterable[Member]) -> Iterator[tuple[Member, Member]]:
-    """Yield (failed host, live host) for each such pair with the same address."""
+    """Yield each failed host whose address a live host now has, paired with that live host."""
     known = [*members]
     here = {member.address: member for member in known if member.state in PARTICIPATES}
     for member in known:
@@ -70,7 +70,9 @@ async def succeed(cluster: Cluster) -> None:
 
 
 def unsettled(cluster: Cluster) -> Alarm | None:
-    """Return an alarm about replaced hosts that cannot be forgotten until an operator confirms they are off.
+    """Return an alarm about failed hosts whose address a different machine may have taken.
+
+    An operator must confirm that they are off before they can be forgotten.
 
     Hosts that were heard recently are left out, because they are evidently running. There is no alarm while
     two hosts share an address, or while this host has no live peer and so cannot tell which hosts are off.

@@ -86,7 +86,7 @@ def using(running: Settings, changes: list[Changed]) -> Settings:
 
 
 async def in_thread(read: Callable[[Path], T], source: Path) -> T:
-    """Call ``read`` on a file in a thread, because a large file takes seconds and a disk may hang."""
+    """Call ``read`` on ``source`` in a thread, because parsing can take seconds and a disk may hang."""
     return await trio.to_thread.run_sync(read, source, abandon_on_cancel=True, limiter=_one_reader)
 
 
@@ -109,7 +109,7 @@ async def reload(cluster: Cluster) -> Reloaded:
     if token is not None:
         cluster.node.ring_talk.offer(*token, cluster.now())
         admission_checks.look(cluster)
-    cluster.node.measure_paths(cluster.now())  # the network's MTU may have changed too
+    cluster.node.measure_paths(cluster.now())  # the operator may have changed the underlay's MTU too
     cluster.gossip.pump()
     cluster.use(settings)
     cluster.part(Expiry).check()
@@ -125,7 +125,7 @@ async def reload(cluster: Cluster) -> Reloaded:
 
 
 def _read(source: Path) -> tuple[Settings, Parsed, keys.Keyring | None]:
-    """Return the settings, their seeds and the operator's keyring, if there is one. Raises ConfigError."""
+    """Read the settings, the seeds, and the keyring file if it exists. Raises ConfigError."""
     wanted = config.parse(files.read_operators(source), str(source))
     return wanted, parse_all(wanted.gossip.seeds), _read_keyring(Path(wanted.gossip.keyring))
 
@@ -137,7 +137,7 @@ def _read_keyring(path: Path) -> keys.Keyring | None:
 
 
 def _keyring_notes(cluster: Cluster, path: str, named: keys.Keyring) -> list[str]:
-    """Note where the operator's keyring differs from the one in use."""
+    """Return a note for the operator if the keyring file at ``path`` differs from the keyring in use."""
     live = cluster.node.sealer.keyring
     if named == live:
         return []

@@ -40,7 +40,7 @@ class ListedKey(msgspec.Struct, frozen=True):
 
 
 class RingFile:
-    """Stores the keyring in state_dir and run_dir. Writes are serialised and use the latest keyring."""
+    """Saves the keyring in state_dir, with a copy in run_dir. One write runs at a time."""
 
     def __init__(self, state_dir: str, ring: Keyring) -> None:
         self._path = Path(state_dir) / "keyring"
@@ -71,12 +71,13 @@ def listed(cluster: Cluster) -> list[ListedKey]:
     ring, sealer = cluster.node.sealer.keyring, cluster.node.sealer
     alive = [host for host in cluster.alive() if host != cluster.me]
     used = Counter([ring.primary.id, *(sealer.ring_key_of(host) for host in alive)])
-    states = {cluster.node.ring.key.id: "installed", ring.primary.id: "primary"}  # usually the same key
+    # If both are the same key, as usual, "primary" wins.
+    states = {cluster.node.ring.key.id: "installed", ring.primary.id: "primary"}
     return [ListedKey(f"{key.id:04x}", states.get(key.id, "retired"), used[key.id]) for key in ring.keys]
 
 
 async def rotate(cluster: Cluster, request: RotateRequest) -> list[ListedKey]:
-    """Give the cluster a new ring key. Raises Conflict where hosts would be left out, Unavailable."""
+    """Give the cluster a new ring key. Raises Conflict if a host could not receive it, or Unavailable."""
     check_up_to_date(cluster)
     if not request.leave_out:
         check_all_follow(cluster)
@@ -93,7 +94,7 @@ async def change(cluster: Cluster) -> None:
 
 
 async def change_if_due(cluster: Cluster) -> None:
-    """Rotate the ring key if the host that created it did not know of all expulsions.
+    """Rotate the ring key if an expelled host may have it, because its creator missed that expulsion.
 
     Call periodically. Raises Unavailable (disk).
     """

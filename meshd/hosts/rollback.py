@@ -1,9 +1,10 @@
 """Detects from the clocks that this machine may be a VM that was restored from a memory snapshot.
 
-After a restore the wall clock is corrected, so it jumps relative to the time since boot. meshd renews its
-session at every such jump. Most jumps come from a time server instead, but a needless new session only costs
-a few datagrams. If the clock is not corrected, peers reject this host's datagrams, which node/core.py
-detects. The kernel does not expose the hypervisor's own signal (vmgenid).
+A restored daemon would reuse encryption nonces, so it needs a new session. After a restore the wall clock is
+corrected, and so jumps relative to the time since boot. meshd starts a new session at every such jump. Most
+jumps come from a time server instead, but a needless new session only costs a few datagrams. If the clock is
+not corrected, node/core.py notices that peers reject this host's datagrams. The hypervisor's own signal
+(vmgenid) cannot be used, because the kernel does not expose it.
 """
 
 import math
@@ -42,9 +43,9 @@ class Watch:
         self._rests_until = -math.inf
 
     def look(self) -> None:
-        """Check the clocks. Call every second, before a probe is encrypted.
+        """Start a new session if the wall clock has jumped. Call every second, before a probe is encrypted.
 
-        A step during the REST_S pause is detected when the pause ends.
+        After a new session, checks pause for REST_S. A jump during that pause is detected when it ends.
         """
         now = self._cluster.now()
         if now >= self._rests_until and (step := self._clocks.step()):

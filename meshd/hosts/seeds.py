@@ -23,7 +23,8 @@ LOOKUP_S = 20.0  # timeout for resolving the names; glibc tries two name servers
 AGAIN_S = 10.0  # interval for resolving the names again while no other host is alive
 REFRESH_S = 600.0
 THREADS = 8  # the limit on concurrent DNS lookups, including those that hang
-# The limit on concurrent lookup tasks. Thousands that end together would block the event loop for seconds.
+# The limit on tasks that run or wait for a DNS lookup. If thousands timed out together, they would block the
+# event loop for seconds.
 AT_ONCE = 64
 
 Resolve = Callable[[str], Awaitable[Sequence[str]]]
@@ -77,7 +78,7 @@ class Seeds:
 
     @property
     def addresses(self) -> list[Address]:
-        """Return the seeds' known addresses that this host may reach."""
+        """The seeds' resolved addresses, limited to this host's IP family once that is chosen."""
         found = dict.fromkeys(address for each in self._found.values() for address in each)
         return [address for address in found if self.family in (0, _family(address))]
 
@@ -90,7 +91,7 @@ class Seeds:
         ]
 
     async def look(self, at_most_s: float = LOOKUP_S) -> None:
-        """Resolve all names concurrently. A failed name keeps its addresses, as the resolver may be down."""
+        """Resolve all names concurrently. If a lookup fails, that name keeps its previous addresses."""
         deadline, room = trio.current_time() + at_most_s, trio.Semaphore(AT_ONCE)
 
         async def look_up(seed: Seed) -> None:
@@ -133,7 +134,10 @@ class Seeds:
         )
 
     def _tell(self, cluster: Cluster) -> None:
-        """Raise or clear the alarms. Once this host knows a peer, peers.py reports silence instead."""
+        """Raise or clear the alarms about seeds that do not resolve or do not answer.
+
+        The second applies only until this host has met a peer. After that, peers.py reports lost contact.
+        """
         own, met = cluster.members[cluster.me].address, len(cluster.members) > 1
         away = [] if met else self.elsewhere(own)
         if not away:

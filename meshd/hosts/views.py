@@ -38,7 +38,8 @@ class MemberShape(msgspec.Struct, frozen=True):
     forgotten: bool = msgspec.field()
     gone: bool = msgspec.field()
     expelled: bool = False  # an expelled host also counts as ``forgotten``
-    admitted: bool = True  # false if the latest expulsion left it out, and it has not joined again
+    # False if the latest expulsion did not list this host as staying, and it has not joined again.
+    admitted: bool = True
 
 
 class TokenShape(msgspec.Struct, frozen=True):
@@ -70,7 +71,8 @@ class ExpelledShape(ForgottenShape, frozen=True):
     """The result of expelling a host."""
 
     staying: list[Staying] = []  # the hosts that get the new ring key
-    not_upgraded: list[str] = []  # the staying hosts whose meshd version does not enforce rolls
+    # The staying hosts whose meshd is too old to enforce the list of hosts that stay.
+    not_upgraded: list[str] = []
     left_out: list[str] = []  # the other members that need a new token to return
 
 
@@ -126,7 +128,8 @@ def seeds(cluster: Cluster) -> list[Address]:
 def token(cluster: Cluster) -> TokenShape:
     """Return the contents of the shared join token, which is a secret."""
     addresses = [str(address) for address in seeds(cluster)]
-    # Use the newest key. An older one may still be used for sending, but no longer admits a host.
+    # Use the newest ring key. During a rotation this host may still send with the previous key, but that key
+    # no longer admits new hosts.
     key = cluster.node.ring.key
     secret = "" if cluster_secret(key) == cluster.secret else cluster.secret.hex()
     v6, former = list(cluster.settings.pools.v6), [each.hex() for each in cluster.former_operators]
@@ -136,7 +139,7 @@ def token(cluster: Cluster) -> TokenShape:
 def invitation(cluster: Cluster, key: RingKey) -> TokenShape:
     """Return the contents of a single-use or expiring token.
 
-    Only this host knows the token's key, so it is the only seed.
+    Only this host knows the token's key, so the token lists this host as its only seed.
     """
     shown = token(cluster)
     return msgspec.structs.replace(

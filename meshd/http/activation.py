@@ -31,7 +31,7 @@ class PassedSockets:
     def close(self) -> list[str]:
         """Close the sockets that no server has taken, and return their names.
 
-        Their clients will hang, because systemd keeps listening.
+        Clients of those sockets will hang, because systemd keeps its own copy open and listening.
         """
         names = sorted({named for named, _ in self._sockets})
         for _, sock in self._sockets:

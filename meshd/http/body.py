@@ -69,7 +69,7 @@ def _there(body: bytes, message: str) -> str:
 def depth(body: bytes, enough: int) -> int:
     """Return the nesting depth of arrays and objects, stopping at the first depth above ``enough``.
 
-    Checking this first keeps deeply nested input away from the recursive parser.
+    Call this before parsing, because deeply nested input would exhaust the JSON parser's stack.
     """
     marks = _ESCAPED.sub(b"", body).translate(None, _NO_NESTING).replace(b'""', b"")
     deepest = level = 0
@@ -87,7 +87,7 @@ def depth(body: bytes, enough: int) -> int:
 def _explain(message: str, form: Any) -> tuple[str, str]:
     """Split msgspec's "Expected `int` - at `$.mtu`" into the field and the problem.
 
-    A regular expression in the message is replaced by the field's description.
+    If the message quotes a regular expression, the field's description is shown instead.
     """
     what, _, where = message.partition(" - at `$")
     field = where.rstrip("`").lstrip(".")

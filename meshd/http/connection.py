@@ -24,7 +24,7 @@ from meshd.http.exchange import Handler, Request, Response, audit
 REQUEST_S = 10.0
 WRITE_S = 5.0
 HEADER_MAX_BYTES = 16 * 1024
-# Size of one write; each must finish in WRITE_S, so clients below 13 kB/s are dropped.
+# The size of one write to a client. Each must finish in WRITE_S, so readers below 13 kB/s are dropped.
 WRITE_BYTES = 64 * 1024
 LINGER_S = 1.0
 QUERY_FIELDS = 16
@@ -82,9 +82,10 @@ class Connection:
             self.http.start_next_cycle()
 
     async def _serve(self, request: Request) -> None:
-        """Handle a request and respond. Only a GET's response may be replaced by a "busy" error.
+        """Handle a request and respond.
 
-        A client that has changed something must always learn the result.
+        If slow clients use too much memory, a long response to a GET is replaced by a "busy" error. Other
+        responses never are, because a client that has changed something must learn the result.
         """
         response = await self._handled(request)
         with self.server.sending(response) if request.method == "GET" else nullcontext(response) as answer:
@@ -245,8 +246,8 @@ class Connection:
     async def _send(self, *events: h11.Event) -> None:
         """Write h11 events, allowing WRITE_S for each chunk. Raises trio.TooSlowError.
 
-        A short response is joined into one write. A long one is not, to avoid copying a body that many
-        clients may share.
+        The head and body of a short response are sent in one write. A long body is sent separately, because
+        joining would copy it for every client that shares it.
         """
         parts = [part for event in events for part in self.http.send_with_data_passthrough(event) or ()]
         for data in [b"".join(parts)] if sum(map(len, parts)) <= WRITE_BYTES else parts:

@@ -1,4 +1,4 @@
-"""Identifies the peer of a local connection, and decides which calls it may make.
+"""Identifies the client process (peer) of a Unix socket connection, and decides which calls it may make.
 
 The identity comes from the credentials that the kernel recorded at connect(), never from data that the client
 sent (snapd CVE-2019-7304).

@@ -29,7 +29,8 @@ class Response(msgspec.Struct, frozen=True):
     body: bytes = b""
     content_type: str = JSON
     headers: tuple[tuple[str, str], ...] = ()
-    # If set, its chunks are sent instead of ``body``, until it ends or the server stops. Then it is closed.
+    # If set, the server sends these chunks instead of ``body``, until they end or the server stops. The
+    # server then closes the generator.
     stream: AsyncGenerator[bytes, None] | None = None
 
 

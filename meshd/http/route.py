@@ -94,12 +94,12 @@ class Route(NamedTuple):
     method: str
     path: str  # its last segment may be a variable, such as {network}
     handler: Callable[..., Awaitable[Any]]
-    verb: str = ""  # names the request in the audit log; set for changes and for reading secrets
+    verb: str = ""  # the action's name in the audit log; set if the route changes state or reveals a secret
     query: tuple[Query, ...] = ()
 
     @property
     def needs_root(self) -> bool:
-        """Whether only root may call the route. Such calls are logged even if they succeed."""
+        """Whether only root may call the route. Every call of such a route goes to the audit log."""
         return bool(self.verb)
 
     @property
@@ -139,7 +139,7 @@ class Route(NamedTuple):
 
 
 class Contract(NamedTuple):
-    """A handler's signature."""
+    """The request and response types that a handler's signature declares."""
 
     body: Any  # the type of the request's body; None if it has none
     optional: bool  # whether the body may be left out

@@ -27,7 +27,7 @@ API_STOP_S = 5.0  # how long a stopping server waits for requests in progress
 CONNECTIONS = 64
 CONNECTIONS_PER_UID = 16
 CONNECTIONS_FOR_ROOT = 16  # this many of the CONNECTIONS slots are reserved for root
-LONG_BYTES = 1 << 20  # responses of this size or more count as long, and are limited by SENDING_BYTES
+LONG_BYTES = 1 << 20  # responses of this size or more count as long (see SENDING_BYTES)
 # New long responses are refused while those being sent exceed this total. Listing 100,000 endpoints takes
 # 32 MiB.
 SENDING_BYTES = 48 << 20
@@ -108,7 +108,7 @@ class Server:
             clients.cancel_scope.deadline = trio.current_time() + API_STOP_S
 
     def stop(self) -> None:
-        """Stop accepting connections, close idle ones and end streams."""
+        """Stop accepting connections, close idle ones and end streamed responses."""
         self.stopping = True
         for scope in tuple(self._waiting):
             scope.cancel()
@@ -146,7 +146,7 @@ class Server:
 
     @contextmanager
     def silent(self, peer: Peer) -> Iterator[trio.CancelScope]:
-        """Limit an idle connection's wait to IDLE_S, or less if another client needs its connection slot."""
+        """Time out an idle connection after IDLE_S, or earlier if another client needs its slot."""
         with self.waiting(IDLE_S) as scope:
             self._silent[scope] = (peer.uid, trio.current_time())
             try:
@@ -155,7 +155,10 @@ class Server:
                 self._silent.pop(scope, None)
 
     async def _accept(self, listener: socket.socket, clients: trio.Nursery) -> None:
-        """Accept connections, without ever waiting for a client (Calico Typha CVE-2023-41378)."""
+        """Accept connections. This loop never reads from a client, so a silent one cannot block the others.
+
+        Calico's Typha had that flaw (CVE-2023-41378).
+        """
         while not self.stopping:
             self._loop.goes_round()
             with self.waiting(self._loop.every_s) as scope:
@@ -234,6 +237,5 @@ class Server:
 
 
 def _turn_away(sock: socket.socket, answer: bytes) -> None:
-    """Send ``answer`` without blocking, and close the socket."""
     with sock, suppress(OSError):
         sock.send(answer)

@@ -12,7 +12,8 @@ log = structlog.get_logger()
 class Alarms(Mapping[str, str]):
     """Holds the active alarms, logs them and publishes them as events.
 
-    As a mapping, it gives each alarm's text by its code (followed by its subject, if it has one).
+    As a mapping, it gives each alarm's text by key: the code of its kind, followed by its subject if it has
+    one.
     """
 
     def __init__(self, publish: Callable[..., object]) -> None:
@@ -57,7 +58,7 @@ class Alarms(Mapping[str, str]):
         return [*self._active.values()]
 
     def suspend_allocation(self, reason: str) -> None:
-        """Stop allocating addresses for a reason that is not a problem, such as leaving the cluster."""
+        """Stop allocating addresses without raising an alarm, as when this host is leaving the cluster."""
         self._suspended = reason
 
     def resume_allocation(self) -> None:
@@ -72,7 +73,7 @@ class Alarms(Mapping[str, str]):
 
     @property
     def state_in_doubt(self) -> bool:
-        """Whether this host's state may be wrong, so that peers must not rely on its disk."""
+        """Whether an active alarm means that this host's stored records may be wrong or outdated."""
         return any(alarm.kind.doubts_state for alarm in self._active.values())
 
     def __getitem__(self, key: str) -> str:

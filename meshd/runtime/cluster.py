@@ -71,8 +71,8 @@ class Drivers(NamedTuple):
 class Cluster(Tables):
     """One host's view of the cluster.
 
-    The drivers and the features call back into the cluster, so the constructor takes functions that create
-    them: first ``connect``, then ``features`` in order. It then builds all lookup tables from the store.
+    The drivers (gossip, streams, reconciler, WireGuard) and the features need a reference to this object. So
+    the constructor creates them itself, by calling ``connect`` and then each function in ``features``.
     """
 
     def __init__(
@@ -115,7 +115,8 @@ class Cluster(Tables):
         self.lag = Lag()
         self.disk = disk
         self.bound = bound  # the address to which the gossip sockets were bound at start-up
-        self._durable: set[tuple[Key, Version]] = set()  # the records being committed, which are on disk
+        # The records that ``commit`` has just written, so that ``on_event`` does not write them again.
+        self._durable: set[tuple[Key, Version]] = set()
         self._sequence = store.own_sequence(me)
         self._nursery: trio.Nursery | None = None
         self.locks = Locks()
@@ -124,7 +125,7 @@ class Cluster(Tables):
         self.kept: frozenset[NetworkId] = frozenset()
         """Networks that have running containers but no record (see ``keep``)."""
         self._keeps_tunnel = False
-        self.served = Served()  # the addresses and networks for which the kernel balances connections
+        self.served = Served()  # the addresses and networks of load-balanced services
         self.bridge_netfilter = brnetfilter.is_loaded()
         self.left = trio.Event()
         self.gossip, self.streams, self.reconciler, self.wireguard = connect(self)
@@ -191,7 +192,7 @@ class Cluster(Tables):
         return time.time_ns() // 1_000_000
 
     def view(self) -> View:
-        """Return the input from which the desired kernel state is computed. Its mappings are not copies."""
+        """Return the cluster state as the reconciler reads it. The view's mappings are live, not copies."""
         return View(
             me=self.me,
             cluster=self.mark,
@@ -235,9 +236,9 @@ class Cluster(Tables):
         return tunnel.wanted(self.me, self.tunnel_key, port, self.mark, self.hosts, called)
 
     def keep(self, networks: Iterable[NetworkId], *, encrypted: bool) -> None:
-        """Set the networks whose devices must be preserved although they have no record.
+        """Keep the devices of these networks in the kernel, although the networks have no record.
 
-        ``encrypted`` is true if one of them needs the tunnel.
+        ``encrypted`` is true if one of the networks needs the WireGuard tunnel.
         """
         before, self.kept, self._keeps_tunnel = self.kept, frozenset(networks), encrypted
         for network in before ^ self.kept:
@@ -253,14 +254,14 @@ class Cluster(Tables):
     async def commit(self, items: Sequence[Item], forget: Sequence[Key] = ()) -> None:
         """Write items to disk, then put them in the store and broadcast them.
 
-        The local keys in ``forget`` are dropped in the same journal entry. The commit completes even if the
+        ``forget`` names host-local records to delete in the same write. The commit completes even if the
         caller is cancelled, because the store must match the disk.
 
         Raises Unavailable if the write fails, in which case nothing has changed.
         """
         items = [self.node.authority.sign(item) if carries_authority(item) else item for item in items]
         for item in items:
-            decode_item(encode_item(item), local=True)  # peers drop a datagram if any field is out of range
+            decode_item(encode_item(item), local=True)  # check field ranges before peers would
 
         def put() -> None:
             for key in forget:
@@ -268,7 +269,7 @@ class Cluster(Tables):
             self._durable = {(item.key, item.version) for item in items}
             self.node.put(items, self.now())
             self.gossip.pump()
-            self._durable.clear()  # records that were not newer caused no event, so they are still in the set
+            self._durable.clear()  # a record that was not newer than the stored one is still in the set
 
         with trio.CancelScope(shield=True):
             await self.disk.commit([*items, *forget], put)
@@ -283,10 +284,13 @@ class Cluster(Tables):
         return self._sequence
 
     async def collect_tombstones(self) -> None:
-        """Take the next step towards dropping this host's tombstones, if worthwhile (Store.collect)."""
+        """If this host has many endpoint tombstones, write the records that let hosts drop them.
+
+        That takes two calls (Store.collect).
+        """
         items = self.store.collect(self.me)
         if items:
-            # The records above took new sequence numbers, which ``next_seq`` must not return again.
+            # ``Store.collect`` has used new sequence numbers, which ``next_seq`` must not return again.
             self._sequence = max(self._sequence, *(item.seq for item in items))
             await self.commit(items)
 
@@ -334,7 +338,7 @@ class Cluster(Tables):
         change = event.change
         item = change.item
         if item is None:
-            pass  # nothing to write: a floor voided the record, and will void it again after a restart
+            pass  # its writer's floor voided the record; the floor is stored, so nothing needs writing
         elif (item.key, item.version) in self._durable:
             self._durable.discard((item.key, item.version))
         else:

@@ -15,7 +15,8 @@ from meshd.storage.journalfiles import Entry
 
 log = structlog.get_logger()
 
-# Records from peers wait this long before they are written, so that they are batched and forwarded first.
+# Records received from peers are written after this delay, so that gossip can forward them first and several
+# can share one write.
 NOTES_GATHER_S = 0.1
 JOURNAL_MAX_BYTES = 8 * 1024 * 1024  # above this, a snapshot is written and the journal is restarted
 
@@ -23,8 +24,8 @@ JOURNAL_MAX_BYTES = 8 * 1024 * 1024  # above this, a snapshot is written and the
 class DiskWriter:
     """Batches commits from many tasks, so that they share one fdatasync.
 
-    When the disk is full, commits that create or allocate anything fail. Commits that only release things are
-    written into the reserved space (Journal.keep_reserve), until the reserve can be allocated again.
+    On a full disk, only commits that delete records succeed. They use disk space that was set aside for them
+    (Journal.keep_reserve). Other commits fail until that space can be set aside again.
     """
 
     def __init__(self, journal: Journal) -> None:
@@ -66,7 +67,7 @@ class DiskWriter:
             raise Unavailable("this daemon is stopping; nothing was changed", "try again once it is running")
 
     def note(self, entry: Entry) -> None:
-        """Queue an entry that could be fetched from peers again, to be written soon or with the next commit.
+        """Queue an entry without waiting for the write. Use this for records that peers can send again.
 
         Only the latest entry per key is kept, so the queue grows no larger than the store even if the disk
         fails for hours.
@@ -77,12 +78,12 @@ class DiskWriter:
         self._wake.set()
 
     def compact_soon(self) -> None:
-        """Schedule a snapshot, because the journal contains an item that was withdrawn from the store."""
+        """Schedule a snapshot to replace the journal, which still holds a record that the store withdrew."""
         self._compact_above = -1
         self._wake.set()
 
     def keep_reserve(self) -> None:
-        """Allocate the reserve at start-up. If there is no room for it, the disk counts as full. Blocks."""
+        """Set aside disk space for deletions, at start-up. Sets ``trouble`` if that fails. Blocks."""
         try:
             self._journal.keep_reserve()
         except OSError as error:
@@ -96,8 +97,8 @@ class DiskWriter:
     async def run(self, everything: Callable[[], Iterable[Item]]) -> None:
         """Write queued entries until cancelled.
 
-        ``everything`` returns all items, for the snapshot that replaces a long journal. On exit, all waiters
-        are woken, because they are shielded from cancellation (Cluster.commit).
+        ``everything`` returns all items, for the snapshot that replaces a long journal. On exit, this method
+        wakes all tasks that wait in ``commit``, because they cannot be cancelled (Cluster.commit).
         """
         try:
             while True:
@@ -147,7 +148,7 @@ class DiskWriter:
         del self._waiters[: len(waiters)]  # only now, so that ``run`` wakes them if anything above raises
 
     async def _write_releases(self, waiters: list["_Waiter"], error: OSError) -> list["_Waiter"]:
-        """Write only the commits that release things, using the reserve. Return their waiters."""
+        """On a full disk, write the commits that only delete records into the reserved space. Return them."""
         releases = [waiter for waiter in waiters if waiter.gives_up]
         if not releases or error.errno not in _FULL:
             return []
@@ -169,8 +170,6 @@ _FULL = (errno.ENOSPC, errno.EDQUOT)
 
 
 class _Waiter:
-    """One pending commit."""
-
     def __init__(self, entries: list[Entry], then: Callable[[], None]) -> None:
         # True if the commit only deletes records, so that it may use the reserved space on a full disk.
         self.gives_up = bool(entries) and all(isinstance(each, Key) or each.dead for each in entries)

@@ -125,7 +125,7 @@ class EventLog:
         self._publish("network-updated", network=name, id=id_, subnets=subnets, labels=labels)
 
     def contradictions(self, network_id: NetworkId) -> None:
-        """Report address ranges that one host granted or added twice.
+        """Raise an alarm for each address range of the network that was granted to two owners.
 
         Each conflict is reported once, and stays in ``status`` permanently.
         """
@@ -231,7 +231,7 @@ def hooks(cluster: Cluster) -> Hooks:
     reported = (Kind.FORGOTTEN, Kind.NETWORK, Kind.LOCAL_NETWORK, Kind.ENDPOINT, Kind.LOCAL_ENDPOINT)
     return Hooks(
         parts=[events],
-        index={Kind.GRANT: grant_stored},  # conflicts are also reported at start-up
+        index={Kind.GRANT: grant_stored},  # ``index`` also runs at start-up, so old conflicts are reported
         on_record=dict.fromkeys(reported, events.changed),
         on_event={
             **dict.fromkeys(get_args(swim.SwimEvent), events.membership),

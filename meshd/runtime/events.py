@@ -10,7 +10,8 @@ from typing import Any
 
 import trio
 
-EVENTS_KEPT = 256  # events kept as history; a subscriber that lags by twice as many gets `resync`
+# The number of events kept as history. A subscriber that falls twice this far behind gets `resync`.
+EVENTS_KEPT = 256
 
 Event = dict[str, Any]  # ``{"time": unix seconds, "kind": str, ...}``, serialisable as JSON
 
@@ -22,7 +23,7 @@ class EventBus:
         self._wall = wall
         self._kept: deque[Event] = deque(maxlen=EVENTS_KEPT)
         self._queues: dict[object, deque[Event]] = {}  # one for each subscriber
-        self._subscribers = trio.lowlevel.ParkingLot()  # those that wait for an event
+        self._subscribers = trio.lowlevel.ParkingLot()  # the subscribers that are waiting for an event
 
     def publish(self, kind: str, **fields: Any) -> None:
         """Record an event and deliver it to all subscribers. Call from the trio thread."""

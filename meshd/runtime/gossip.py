@@ -1,10 +1,10 @@
-"""Connects the I/O-free Node to a UDP socket and a timer.
+"""Connects the gossip core (Node), which does no I/O, to a UDP socket and a timer.
 
 After every change to the Node, ``pump`` drains its output and re-arms a single timer, as aioquic and str0m
 do.
 
-Datagrams are read from a plain socket, up to DRAIN_PACKETS per wake-up with one checkpoint, because ``await
-recvfrom`` for each packet costs three times as much.
+Each wake-up reads up to DRAIN_PACKETS datagrams from a non-blocking socket, without yielding in between.
+Awaiting trio's ``recvfrom`` for each datagram would cost three times as much CPU time.
 """
 
 import contextlib
@@ -40,7 +40,7 @@ _INSTRUCTION_BYTES = 8  # struct sock_filter
 
 
 def bind(address: Address, kind: socket.SocketKind) -> socket.socket:
-    """Bind a non-blocking socket to ``address``, which the host need not have yet. Raises ConfigError."""
+    """Bind a non-blocking socket, even to an address that is not assigned yet. Raises ConfigError."""
     try:
         sock = sockets.bind(address, kind)
     except OSError as error:
@@ -63,7 +63,7 @@ def bind(address: Address, kind: socket.SocketKind) -> socket.socket:
 
 
 def keep_junk_out(sock: socket.socket, tag: bytes) -> None:
-    """Attach a socket filter, so that packets not meant for this session never wake us (wire/filter.py)."""
+    """Attach a socket filter that drops datagrams not meant for this session (wire/filter.py)."""
     packed = packet_filter.pack(packet_filter.program(tag))
     buffer = ctypes.create_string_buffer(packed, len(packed))
     # struct sock_fprog {unsigned short len; struct sock_filter *filter}
@@ -108,7 +108,7 @@ class Gossip:
         return what if self.now() - when < SEND_ERROR_TOLD_S else ""
 
     def underlay(self, mtu: int) -> None:
-        """Set the underlay's MTU, which limits the size of the padded probes that are sent and received."""
+        """Set the underlay's MTU, which limits the size of the path MTU probes that are sent and received."""
         self._receive_bytes = max(DATAGRAM_MAX_BYTES, mtu)
         self.node.underlay(mtu, self.now())
         self.pump()
@@ -122,7 +122,7 @@ class Gossip:
     def pump(self) -> None:
         """Send the node's datagrams, dispatch its events and re-arm the timer. Call after every change."""
         if self._pumping:
-            return  # called from an event handler; the loop below will pick up the new output
+            return  # re-entered from an event handler; the outer call will send the new output
         self._pumping = True
         try:
             while True:
@@ -130,7 +130,8 @@ class Gossip:
                 probes = self.node.take_probes()
                 if not (datagrams or events or probes):
                     break
-                if self._tag != self.node.sealer.tag:  # update the filter first, so that replies get through
+                # New session: update the socket filter before sending, or it would drop the replies.
+                if self._tag != self.node.sealer.tag:
                     self._tag = self.node.sealer.tag
                     keep_junk_out(self._sock, self._tag)
                 if probes:
@@ -147,7 +148,7 @@ class Gossip:
         try:
             self._sock.sendto(datagram, tuple(address))
             self.sent += 1
-        except OSError as error:  # full buffer or no route; probes and digests detect the loss
+        except OSError as error:  # full buffer or no route; gossip recovers as from any lost datagram
             self.send_errors += 1
             times, words = self.send_errors, error.strerror
             self._unsent = self.now(), f"a datagram to {address} could not be sent: {words}"
@@ -174,8 +175,8 @@ class Gossip:
     ) -> None:
         """Receive datagrams and run the timer until cancelled.
 
-        Whenever the timer fires, which is at least once in ``every_s`` seconds, ``woken`` is called first
-        with the number of seconds by which it was late. A separate timer would cost more than the callback's
+        The timer fires at least once in ``every_s`` seconds. Each time it first calls ``woken``, passing how
+        many seconds late it fired. This spares callers a timer of their own, which would cost more than their
         work.
         """
         self._every_s = min(every_s, self._loop.every_s)
@@ -188,7 +189,7 @@ class Gossip:
             sock = self._sock
             try:
                 await trio.lowlevel.wait_readable(sock)
-            except trio.ClosedResourceError:  # by rebind
+            except trio.ClosedResourceError:  # ``rebind`` replaced the socket
                 continue
             datagrams = []
             for _ in range(DRAIN_PACKETS):
@@ -217,7 +218,10 @@ class Gossip:
             wakeups.follow_probes(self.node.swim.next_probe)
 
     def _arm(self) -> None:
-        """Set the timer to the node's deadline or the next periodic wake-up, unless it has expired."""
+        """Move the timer to the node's next deadline, or to the periodic wake-up if that comes first.
+
+        A timer that has already expired is left alone, so that it still fires.
+        """
         now, armed = self.now(), self._timer.deadline
         if armed > now:
             due = max(now, min(self.node.deadline(), self._loop.last + self._every_s))

@@ -19,10 +19,10 @@ OK, WARN, FAIL, ABSENT = "ok", "warn", "fail", "absent"
 
 
 class Finding(msgspec.Struct, frozen=True):
-    """The result of one check.
+    """The result of one check of `meshctl doctor`.
 
-    ``state`` is ok, warn, fail, or absent for a feature that the kernel lacks. ``remedy`` is a command, or
-    empty. ``host`` is empty for the local host.
+    ``state`` is "ok", "warn", "fail", or "absent" if the kernel lacks the checked feature. ``remedy`` is a
+    command that fixes the problem, or empty. ``host`` is empty for the local host.
     """
 
     check: str
@@ -43,7 +43,8 @@ class Job(NamedTuple):
 
     run: Callable[[], object]  # a plain or an async function
     needs_sync: bool = False  # skip it until this host is in sync with its peers
-    every_s: float = 0.0  # the minimum interval; 0 runs it in every round
+    # The minimum interval between runs; with 0, the job runs in every housekeeping round.
+    every_s: float = 0.0
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -18,14 +18,14 @@ from meshd.state.addresses.singles import Allotted
 
 
 class Reserved(msgspec.Struct, frozen=True):
-    """Addresses reserved for an endpoint that a runtime is about to create (endpoints/reserved.py)."""
+    """Addresses reserved for an endpoint that a container runtime will create (endpoints/reserved.py)."""
 
     network: NetworkId
     endpoint: EndpointId  # the id that the endpoint will have
     allotted: Allotted
     until: float  # expiry, in monotonic seconds
-    families: frozenset[int]  # the families whose address the runtime already knows
-    named: bool = False  # the runtime requested one of these addresses explicitly
+    families: frozenset[int]  # the IP families whose reserved address the runtime has been told
+    named: bool = False  # the runtime asked for a specific address
     container: str = ""  # the container's name, if the runtime sent it with the address request
 
 
@@ -58,15 +58,18 @@ class Locks:
     """The daemon's locks. Acquire ``call`` before ``place``, and ``place`` before ``plugging``."""
 
     def __init__(self) -> None:
-        # By Attachment.owner: a runtime's calls for one endpoint. A call that the runtime has abandoned keeps
-        # running here, and the next call must see its result.
+        # Serialises a container runtime's calls for one endpoint (key: Attachment.owner). If the runtime
+        # gives up on a call, the daemon still finishes it, and the runtime's next call must see the result.
         self.call = KeyedLock()
-        self.place = KeyedLock()  # by Place: operations on one interface of one container
-        # By endpoint: changes to its link, so that reattaching an id waits until its old link is deleted.
+        self.place = KeyedLock()  # serialises operations on one container interface (key: namespace and name)
+        # Serialises changes to an endpoint's device, so that a reattach waits until the old one is deleted.
         self.plugging = KeyedLock()
-        self.asking = KeyedLock()  # by network: requests for a block, which then serves the waiting tasks too
-        self.splitting = KeyedLock()  # by network and index: splitting that index (addresses/split.py)
-        self.hosting = KeyedLock()  # by network: adding and removing the host's own endpoint
+        # Allows one request for an address block per network at a time. Waiting tasks then use that block
+        # too.
+        self.asking = KeyedLock()
+        # Held while an index is split, so that its IPv4 and IPv6 addresses can be allocated separately.
+        self.splitting = KeyedLock()
+        self.hosting = KeyedLock()  # held while the host's own endpoint on a network is added or removed
         self._attaching: dict[NetworkId, dict[EndpointId, trio.Event]] = {}
         self._fetching: set[NetworkId] = set()
         self._closing: set[NetworkId] = set()
@@ -125,7 +128,7 @@ class Locks:
 
     @contextmanager
     def closing(self, network: NetworkId, name: str) -> Iterator[None]:
-        """Reject new attaches to a network. Raises InUse if one is in progress."""
+        """Reject new attaches to a network during the block. Raises InUse if an attach is in progress."""
         if self.is_attaching(network):
             raise InUse(
                 f"an endpoint is currently being attached to network {name}",
@@ -140,7 +143,7 @@ class Locks:
 
     @contextmanager
     def fetching(self, network: NetworkId) -> Iterator[bool]:
-        """Yield True if no other task is prefetching address blocks for the network, and claim that role."""
+        """Claim the job of prefetching address blocks for a network. Yields False if another task has it."""
         first = network not in self._fetching
         self._fetching.add(network)
         try:

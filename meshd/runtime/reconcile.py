@@ -1,11 +1,11 @@
 """The reconciler, which keeps the kernel in line with the cluster state, whichever of the two changes.
 
-State changes are applied at once. Kernel events and a timer trigger a full comparison. Start-up is an
-ordinary recovery.
+A change of the cluster state is applied at once. Kernel events and a timer trigger a full comparison, which
+dumps the kernel's objects and repairs every difference. Start-up begins with the same comparison.
 
-plan/changes/kernelcache.py computes the ops for each change, and the namespace applies them. Both run in one
-worker thread, on a copy of the state. So gossip never waits for the kernel or for a pass over 10,000
-endpoints, and a dump never races with a write.
+plan/changes/kernelcache.py computes the kernel operations (ops), and kernel/namespace.py applies them. Both
+run in one worker thread, the *kernel thread*, on a copy of the state. So gossip never waits for the kernel or
+for a pass over 10,000 endpoints, and a dump never races with a write.
 """
 
 import ipaddress
@@ -47,8 +47,8 @@ from meshd.runtime.worker import Worker
 REFUSED_AGAIN_S = 0.5
 # Up to this many changed FDB and neighbour entries are repaired individually. More trigger a full comparison.
 ROWS_PUT_BACK_MAX = 256
-DUMP_AGAIN_S = 1.0  # minimum interval between full comparisons after the event socket overflows
-# While kernel deletions wait for this host to be in sync, how often to check whether they are allowed.
+DUMP_AGAIN_S = 1.0  # minimum interval between full comparisons when netlink events are being lost
+# Kernel objects without a record are deleted only once this host is in sync. This is the polling interval.
 DELETIONS_ASKED_S = 1.0
 
 T = TypeVar("T")
@@ -62,8 +62,7 @@ class _Coming(NamedTuple):
     endpoint: Endpoint
     attachment: Attachment
     spec: PeerSpec
-    # Once the reconciler's count of applied changes reaches this number, the kernel has accepted or rejected
-    # the endpoint.
+    # The kernel has accepted or rejected the endpoint once ``Reconciler._applied`` reaches this number.
     mark: int
 
 
@@ -111,16 +110,17 @@ class Reconciler:
         self._dirty: set[NetworkId] = set()
         self._dirty_endpoints: dict[NetworkId, set[EndpointId]] = {}
         self._all_dirty = False
-        self._touched: dict[RowKey, EntryEvent] = {}  # the last event of each entry that others changed
+        # For each FDB or neighbour entry that another program has changed: the latest netlink event.
+        self._touched: dict[RowKey, EntryEvent] = {}
         self._making: set[str] = set()
         self._coming: dict[EndpointId, _Coming] = {}
-        self._marked = self._applied = 0  # the number of changes reported, and the number applied
+        self._marked = self._applied = 0  # the number of calls that scheduled a change, and how many are done
         self._progress = trio.Event()
         self._ended = False
         self._wake = trio.Event()
         self._compare_at = math.inf  # when the requested comparison is due, in monotonic seconds
         self._refused_wait = REFUSED_AGAIN_S
-        self._overran = False  # events were lost since the last comparison
+        self._overran = False  # netlink events were lost since the last comparison
         # Another program may have written FDB entries since the last comparison began.
         self._others_rows = False
         self._found_none = False  # the last comparison read the whole FDB and found no foreign entry
@@ -134,11 +134,11 @@ class Reconciler:
         self._rulesets.add(ruleset, self._namespace.tables_of(ruleset), self._mark)
 
     async def learned(self, ruleset: Ruleset, name: str) -> dict[Element, Usage]:
-        """Return the elements that a ruleset's rules have added to a set. Raises KernelError."""
+        """Return the elements that nftables has added to the dynamic set ``name``. Raises KernelError."""
         return await self.in_kernel_thread(self._rulesets.tables(ruleset).counters, name)
 
     async def unlearn(self, ruleset: Ruleset, learned: Iterable[Element]) -> None:
-        """Delete elements that a ruleset's rules have added."""
+        """Delete elements that nftables itself has added to a ruleset's dynamic sets."""
         await self.in_kernel_thread(self._rulesets.tables(ruleset).unlearn, learned)
 
     async def remove_rulesets(self) -> None:
@@ -168,19 +168,19 @@ class Reconciler:
             self._end()
 
     def _end(self) -> None:
-        """Wake all waiters on exit, because some are shielded from cancellation."""
+        """Wake the tasks that wait in ``settled``, because some of them cannot be cancelled."""
         self._ended = True
         self._progress.set()
 
     def changed(self, network_id: NetworkId | None = None, endpoint_id: EndpointId | None = None) -> None:
-        """Schedule a change of the view to be applied at once.
+        """Report that the cluster state has changed, so that the kernel is updated at once.
 
         With ``endpoint_id``, only that endpoint has changed or had its link created, so only its kernel
         entries are updated. With ``network_id`` alone, anything in that network may have changed. With
         neither, anything may have changed.
         """
         if endpoint_id is not None and self._stands(endpoint_id):
-            return  # the record is new, but the endpoint is already in the kernel
+            return  # ``coming`` has already programmed this endpoint
         if network_id is None:
             self._all_dirty = True
             self._mark()
@@ -209,12 +209,13 @@ class Reconciler:
         while self._applied < target and not self._ended:
             await self._progress.wait()
         if self._ended:
-            await trio.lowlevel.checkpoint()  # so that a caller cancelled together with ``run`` stops here
+            await trio.lowlevel.checkpoint()  # if the whole daemon is being cancelled, stop the caller here
 
     async def diff(self) -> dict[str, list[Finding]]:
-        """Compare the state with a fresh dump, and return the ``missing``, ``stale`` and ``foreign`` objects.
+        """Compare the desired state with a fresh kernel dump, without repairing anything.
 
-        Concurrent callers share one result, because each comparison delays pending changes. Raises
+        Returns the objects that are ``missing``, ``stale`` (meshd's, but unwanted) and ``foreign`` (not
+        meshd's). Concurrent callers share one result, because each comparison delays pending changes. Raises
         KernelError if the dump fails.
         """
         return await self._diff.get()
@@ -222,8 +223,7 @@ class Reconciler:
     async def _look(self) -> dict[str, list[Finding]]:
         """Compare the kernel with the desired state, and compare again if that state changed meanwhile.
 
-        On a busy host the state may never be still, so the findings common to two consecutive comparisons are
-        returned.
+        If the state also changes during the second comparison, only the findings common to both are returned.
         """
         before: dict[str, list[Finding]] | None = None
         while True:
@@ -245,8 +245,8 @@ class Reconciler:
     ) -> AsyncIterator[None]:
         """Program a local endpoint into the kernel before its record is written.
 
-        An endpoint that the kernel rejects (see ``failures``) thus never gets a record. If the block exits
-        without the record, the kernel changes are rolled back before this returns.
+        An endpoint that the kernel rejects (see ``failures``) thus never gets a record. The caller commits
+        the record inside the ``with`` block. If it does not, the kernel changes are rolled back on exit.
 
         The features' rulesets are written first. Raises KernelError if that fails.
         """
@@ -274,22 +274,22 @@ class Reconciler:
         return view.endpoints.get(id_) == coming.endpoint and view.attachments.get(id_) == coming.attachment
 
     def _stands(self, id_: EndpointId) -> bool:
-        """Return whether an endpoint being attached is already in the kernel and matches its new record."""
+        """Return whether ``coming`` has already programmed this endpoint as its record describes it."""
         coming = self._coming.get(id_)
         if coming is None or self._applied < coming.mark:
             return False
         return self._view().endpoints.get(id_) == coming.endpoint
 
     def _seen(self) -> View:
-        """Return the view, including endpoints that are being attached."""
+        """Return the cluster state, plus the endpoints that are being attached and have no record yet."""
         coming = {id_: (each.endpoint, each.attachment) for id_, each in self._coming.items()}
         return msgspec.structs.replace(self._view(), coming=coming) if coming else self._view()
 
     @contextmanager
     def making(self, link: str) -> Iterator[None]:
-        """Protect a device that has no record yet from deletion.
+        """Keep the reconciler from deleting the device ``link`` during the ``with`` block.
 
-        Attach creates the link before it records the endpoint. Call ``changed`` before the block exits.
+        An attach creates the device before the endpoint's record. Call ``changed`` before the block exits.
         """
         self._making.add(link)
         try:
@@ -314,7 +314,7 @@ class Reconciler:
         return self._orphans
 
     def failures(self) -> dict[Op, KernelError]:
-        """Return the ops that the kernel rejected since the last comparison. The next one retries them."""
+        """Return the ops that the kernel has rejected. The next full comparison retries them."""
         return self._failed
 
     def counts(self) -> dict[str, int]:
@@ -334,11 +334,10 @@ class Reconciler:
         return "" if self._tunnels is None else self._tunnels.by
 
     def tunnel_unanswered(self) -> frozenset[bytes]:
-        """Return the public keys of peers that do not answer in the tunnel while this host is behind NAT."""
+        """If this host is behind NAT, return the WireGuard keys of the peers that do not answer it."""
         return frozenset() if self._tunnels is None else self._tunnels.unanswered
 
     def _tunnel(self) -> Tunnel | None:
-        """Return the desired state of the tunnel."""
         coming = {each.endpoint.network for each in self._coming.values()}
         return None if self._tunnels is None else self._tunnels.wanted(coming)
 
@@ -356,7 +355,7 @@ class Reconciler:
             if others:
                 self._report(reports.DevicesChanged())
             if self._overran or not (_concerns_us(event) or (others and self._matters(event))):
-                continue  # an overrun has already scheduled a comparison
+                continue  # the event is irrelevant, or lost events have already scheduled a comparison
             if event.row and event.told and len(self._touched) < ROWS_PUT_BACK_MAX:
                 self._touched[event.row] = event.told
                 self._wake.set()
@@ -369,8 +368,9 @@ class Reconciler:
     def _matters(self, event: KernelEvent) -> bool:
         """Return whether the event concerns one of our LAN bridges or the parent of one of our devices.
 
-        Our devices are deleted with their parent, and can be recreated once it is back. A parent's addresses
-        matter too, because the kernel silently drops its IPv4 routes with the last one.
+        The kernel deletes our devices with their parent interface, and we recreate them when it returns.
+        Removing a parent's address matters too: with its last IPv4 address, the kernel deletes the parent's
+        IPv4 routes without sending an event.
         """
         view = self._view()
         if event.what == "link" and any(event.name == bridge.name for bridge in view.bridges.values()):
@@ -409,7 +409,6 @@ class Reconciler:
             await self._wake.wait()
 
     async def _apply_changes(self) -> None:
-        """Apply the changes reported since the last call."""
         marked = self._marked
         dirty, self._dirty = self._dirty, set()
         endpoints, self._dirty_endpoints = self._dirty_endpoints, {}
@@ -439,9 +438,9 @@ class Reconciler:
             self._report(reports.ForwardAcceptsChanged(accepts_changed))
 
     async def _put_back(self) -> None:
-        """Repair the FDB and neighbour entries named by events, and schedule a comparison if more is needed.
+        """Repair the FDB and neighbour entries that netlink events reported as changed.
 
-        This avoids a full dump, which takes half a second with 100,000 entries.
+        A full comparison takes half a second with 100,000 entries, so it follows only if this is not enough.
         """
         touched, self._touched = self._touched, {}
         now, fights = trio.current_time(), self._fights
@@ -559,13 +558,14 @@ class Reconciler:
         try:
             refused = self._namespace.apply(ops, peers or {})
         except KernelError as error:
-            refused = [(op, error) for op in singly(ops)]  # the next comparison finds out which succeeded
+            # Count all ops as failed. The next comparison finds out which of them succeeded.
+            refused = [(op, error) for op in singly(ops)]
         self._cache.done(ops, refused)
 
     def _done_to_accepts(self, ops: Sequence[Op]) -> list[AcceptsOp]:
         """Return the successful ops on other firewalls' chains. Runs in the kernel thread."""
         kinds = PutForwardAccepts, DelForwardAccepts
-        # There may be 300,000 ops, so avoid isinstance.
+        # Compare types directly, because isinstance is too slow for 300,000 ops.
         done = [op for op in ops if type(op) in kinds and op not in self._cache.failed]
         return cast("list[AcceptsOp]", done)
 
@@ -574,8 +574,9 @@ class Reconciler:
     ) -> dict[str, list[Finding]]:
         """Compare the kernel with the desired state. Runs in the kernel thread.
 
-        Querying a large VXLAN device by MAC takes less than half as long as dumping its FDB, but misses
-        unwanted entries. So the full FDB is dumped if there may be such entries, or if any FDB entry differs.
+        A large VXLAN device is normally queried for each expected MAC, which takes less than half as long as
+        dumping its FDB. But that cannot find extra entries. So the whole FDB is dumped if another program may
+        have added some (``others_rows``), or if the queries find a difference.
         """
         by_mac = set() if others_rows else self._cache.large_vxlans()
         found = self._findings(view, by_mac)
@@ -586,7 +587,7 @@ class Reconciler:
         return found
 
     def _findings(self, view: View, by_mac: Set[str]) -> dict[str, list[Finding]]:
-        """Compute the desired state while the FDB is prefetched, then compare."""
+        """Compute the desired state while another thread reads the FDB, then compare it with the kernel."""
         self._namespace.read_ahead(by_mac)
         parts = desired_parts(view)
         dump = self._namespace.dump(view.cluster, expected=[part.kernel for part in parts.values()])
@@ -610,9 +611,9 @@ def _about_fdb(found: Iterable[Finding]) -> bool:
 def _concerns_us(event: KernelEvent) -> bool:
     """Return whether an event may mean that another program changed one of our objects.
 
-    This excludes our own changes, foreign devices, multicast neighbour entries (the kernel creates thousands)
-    and devices that a caller moves into its namespace. A macvlan or ipvlan in a container produces no events
-    here, so the next full comparison checks it.
+    Events are ignored if they concern our own changes, other programs' devices, multicast neighbour entries
+    (the kernel creates thousands), or devices that are being moved into a container. A macvlan or ipvlan in a
+    container produces no events here, so the next full comparison checks it.
     """
     if event.mine or event.name.startswith((names.PEER, names.CONTAINER_DEVICE)):
         return False

@@ -9,7 +9,7 @@ from meshd.plan.changes.ops import DelForwardAccepts, Op, PutForwardAccepts
 
 
 class SubnetsChanged(NamedTuple):
-    """A grant has added a subnet to a network, or was withdrawn."""
+    """A network's subnets have changed, because a grant that adds one arrived or was withdrawn."""
 
     id: NetworkId
     network: Network
@@ -28,7 +28,7 @@ class ExtrasRepaired(NamedTuple):
 
 
 class KernelFight(NamedTuple):
-    """The set of objects that another program keeps changing has changed. It may be empty."""
+    """``objects`` now lists the kernel objects that another program keeps changing. It may be empty."""
 
     objects: Set[Named]
 
@@ -44,6 +44,6 @@ class DevicesCutOff(NamedTuple):
 
 
 class ForwardAcceptsChanged(NamedTuple):
-    """Accept rules were added to or removed from other firewalls' chains, other than by a repair."""
+    """meshd has added or removed its accept rules in another firewall's chain. Repairs do not count."""
 
     ops: Sequence[PutForwardAccepts | DelForwardAccepts]

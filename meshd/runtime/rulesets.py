@@ -40,11 +40,14 @@ class Rulesets:
         return sum(ruleset.error is not None for ruleset in self._tables)
 
     def inherit(self) -> bool:
-        """Return whether set elements left by an earlier daemon await deletion until this host is in sync."""
+        """Return whether the kernel still has set elements from before the daemon's restart to sort out.
+
+        The unwanted ones are deleted once this host is in sync.
+        """
         return any(tables.inherited for tables in self._tables.values())
 
     def offer_inherited(self) -> None:
-        """Let each ruleset choose which set elements left by an earlier daemon it keeps.
+        """Ask each ruleset which of the set elements from before the daemon's restart it wants to keep.
 
         Call this on the event loop, between two writes.
         """
@@ -55,7 +58,10 @@ class Rulesets:
     def attach(
         self, stack: ExitStack, id_: EndpointId, endpoint: Endpoint, attachment: Attachment
     ) -> list[Ruleset]:
-        """Enter each ruleset's ``on_attach`` on ``stack``, and return the rulesets that changed."""
+        """Tell each ruleset about an endpoint that is being attached. Return the rulesets that changed.
+
+        Their ``on_attach`` context managers stay open until ``stack`` is closed.
+        """
         revisions = {ruleset: ruleset.revision for ruleset in self._tables}
         for ruleset in self._tables:
             if ruleset.on_attach is not None:
@@ -92,7 +98,10 @@ class Rulesets:
         return repaired
 
     def add_findings(self, rulesets: Iterable[Ruleset], found: dict[str, list[Finding]]) -> None:
-        """Add the rulesets' differences to ``found``. Runs in the kernel thread. Raises KernelError."""
+        """Add the rulesets' missing and stale objects to ``found``.
+
+        Runs in the kernel thread. Raises KernelError.
+        """
         for ruleset in rulesets:
             missing, stale = self._tables[ruleset].findings(ruleset.error)
             found["missing"] += missing

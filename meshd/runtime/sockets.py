@@ -8,7 +8,7 @@ _IP_FREEBIND, _IPV6_FREEBIND = 15, 78  # linux/in.h, in6.h; not in Python's sock
 
 
 def bind(address: Address, kind: socket.SocketKind) -> socket.socket:
-    """Bind a non-blocking socket to ``address``, which the host need not have yet. Raises OSError."""
+    """Bind a non-blocking socket, even to an address that is not assigned yet. Raises OSError."""
     family, level, freebind = (
         (socket.AF_INET6, socket.IPPROTO_IPV6, _IPV6_FREEBIND)
         if ":" in address.host

@@ -1,10 +1,11 @@
-"""Encrypted TCP streams between hosts, on the gossip port: sync, fetch, queries and the fallback probe.
+"""Encrypted TCP streams between hosts, on the gossip port.
 
-A stream has one purpose, given by its first message. Every read has a deadline, and at most one record is
-buffered before the peer has authenticated (wire/stream.py).
+A stream's first message gives its purpose: a full sync, a fetch of large records, an operator's query, or a
+probe after UDP has failed. Every read has a deadline, and at most one frame is buffered before the peer has
+authenticated (wire/stream.py).
 
-Two hosts whose state differs both notice it, and one sync repairs both. So if each has opened a sync to the
-other, only the one opened by the host with the lower id continues.
+When two hosts' states differ, both may open a sync, although one sync repairs both. In that case, only the
+sync opened by the host with the lower id continues.
 """
 
 from collections import Counter, deque
@@ -27,7 +28,7 @@ from meshd.wire.stream import Channel
 
 log = structlog.get_logger()
 
-STREAM_CONNECT_S = 3.0  # limit for connecting and for the handshake; also for a whole fallback probe
+STREAM_CONNECT_S = 3.0  # timeout for connecting, for the handshake, and for a whole TCP probe
 REPLIES_MAX = 1000  # the most Reply messages accepted for one query, 60 MB in total
 # A sync yields to the event loop after this many records. Processing them, with all effects, takes 3 ms.
 ITEMS_AT_ONCE = 64
@@ -61,7 +62,7 @@ class Streams:
         self._accepting = trio.CancelScope()
         self._inbound = trio.CapacityLimiter(STREAMS_INBOUND)
         self._outbound = trio.CapacityLimiter(STREAMS_OUTBOUND)
-        self._opened: set[HostId] = set()  # peers of syncs that this host opened
+        self._opened: set[HostId] = set()  # the peers to which this host has opened a running sync
         self._answered: Counter[HostId] = Counter()  # the number of running syncs that each peer opened
         self._under_way: set[trio.CancelScope] = set()
 
@@ -78,9 +79,9 @@ class Streams:
         self._accepting.cancel()
 
     def drop(self) -> None:
-        """Abort all open streams after a session renewal or an expulsion.
+        """Abort all open streams, after this host has started a new session or a host was expelled.
 
-        After a renewal they might reuse a nonce, and an expelled host must not keep a stream open.
+        A stream of the old session might reuse a nonce, and an expelled host must not keep a stream open.
         """
         for scope in self._under_way:
             scope.cancel()
@@ -121,7 +122,7 @@ class Streams:
                 case Want():
                     for page in pages(repair.wanted(self._node.store, message)):
                         await conversation.send([page])
-                    continue  # more may follow, until Done
+                    continue  # the peer may send further Want messages, and ends with Done
                 case StreamPing():
                     await conversation.send([StreamPong(message.nonce, conversation.source)])
                 case Query():
@@ -163,7 +164,7 @@ class Streams:
     async def _react(self, conversation: "Conversation", session: SyncSession, message: Message) -> None:
         """Process a sync message in small parts, sending each answer as it is produced.
 
-        Processing 100,000 items at once would block the event loop for a second, and a page of 256 for 25 ms.
+        Other tasks run between the parts. Even one whole message of 256 records would block them for 25 ms.
         """
         for part in _parts(message):
             for answer in session.receive(part):
@@ -177,10 +178,10 @@ class Streams:
         ok = False
         try:
             if self._answered[peer] > 0:
-                return  # the peer's sync covers both hosts; if it fails, the next digest shows that
+                return  # the peer is already syncing with this host, which updates both
             async with self._open(peer, address) as conversation:
-                # Register the sync only after connecting. If this host cannot connect, it must not reject the
-                # peer's own sync as a duplicate.
+                # Register the sync only after connecting. While it is registered, this host may reject the
+                # peer's sync as a duplicate, and that must not happen if only the peer is able to connect.
                 self._opened.add(peer)
                 session = self._session(conversation)
                 await conversation.send(session.open())
@@ -222,7 +223,7 @@ class Streams:
                             self._gossip.pump()
                             return
         except FAILURES:
-            return  # without an answer, the probe round goes on to suspect the peer
+            return  # no answer: the failure detector will suspect the peer
 
     async def query(self, peer: HostId, address: Address, query: Query) -> list[Reply]:
         """Send ``peer`` a query on behalf of an operator, and return the replies.
@@ -287,7 +288,7 @@ class Conversation:
             await self._flush()
 
     async def finish(self) -> None:
-        """Close our direction, so that the peer can distinguish a clean end from a truncated stream."""
+        """Send the end marker, so that the peer can distinguish a clean end from a truncated stream."""
         self._channel.finish()
         await self._flush()
 
@@ -295,7 +296,7 @@ class Conversation:
         return self
 
     async def __anext__(self) -> Message:
-        """Return the peer's next message, until it closes its direction. Raises WireError on truncation."""
+        """Return the peer's next message, or stop at its end marker. Raises WireError on truncation."""
         while not self._messages:
             if self._blobs:
                 self._messages += decode_messages(self._blobs.popleft())
@@ -310,7 +311,7 @@ class Conversation:
     async def establish(self) -> None:
         """Complete the handshake within a total of STREAM_CONNECT_S.
 
-        The deadline keeps slow, unauthenticated clients from using up STREAMS_INBOUND.
+        The deadline keeps slow, unauthenticated clients from occupying all STREAMS_INBOUND slots.
         """
         with trio.fail_after(STREAM_CONNECT_S):
             await self._flush()
@@ -332,7 +333,7 @@ class Conversation:
 
 
 def _parts(message: Message) -> Iterator[Message]:
-    """Split a page of items into parts of at most ITEMS_AT_ONCE."""
+    """Split a message of records into messages of at most ITEMS_AT_ONCE. Yield other messages unchanged."""
     if not isinstance(message, News):
         yield message
         return
@@ -341,5 +342,4 @@ def _parts(message: Message) -> Iterator[Message]:
 
 
 def _words(error: BaseException) -> str:
-    """Return a short description of an error."""
     return str(getattr(error, "reason", "") or getattr(error, "strerror", "") or type(error).__name__)

@@ -52,12 +52,12 @@ class Tables(ABC):
         self.usage = Usage()  # which addresses are in use
         self.endpoints = EndpointIndex()
         self.attachments = AttachmentIndex()  # the namespaces and devices of this host's endpoints
-        self.published = Published()  # the ports of this host's endpoints
+        self.published = Published()  # the ports that this host's endpoints publish
         self.bridges: dict[bytes, Bridge] = {}  # this host's LAN bridges
         self.hosts: dict[HostId, HostFacts] = {}  # all hosts, except forgotten and unadmitted ones
         self.forgotten: dict[HostId, Forgotten] = {}
         self._own_vtep = own_vtep
-        # Cache of the host that each host name refers to, or None if it must be recomputed.
+        # Maps a host name to the host that it stands for (names can be shared). None until it is recomputed.
         self._bearers: dict[str, HostId | None] | None = None
 
     @property
@@ -81,8 +81,8 @@ class Tables(ABC):
     def host_name(self, host: HostId) -> str:
         """Return an unambiguous name for a host, for use in messages and commands.
 
-        This is a prefix of the host's id if its name is unknown or refers to another host
-        (swim.members.bearers).
+        Returns a prefix of the host's id instead if the name is unknown, or if a command would take the name
+        to mean another host (swim.members.bearers).
         """
         if self._bearers is None:
             self._bearers = bearers(self.members.values(), self.gone())
@@ -104,9 +104,9 @@ class Tables(ABC):
         return facts is not None and facts.draining
 
     def own_vtep(self, packed: bytes) -> None:
-        """Set this host's VTEP to its local address.
+        """Set the local address from which this host sends VXLAN packets.
 
-        Behind NAT, the host's record has a different address: the one at which peers reach it.
+        Behind NAT, it differs from the address in this host's record, which is the one that peers send to.
         """
         if packed == self._own_vtep:
             return
@@ -124,7 +124,7 @@ class Tables(ABC):
         elif kind in (Kind.ENDPOINT, Kind.LOCAL_ENDPOINT):
             self.usage.forget(item_id, now)
         match kind:
-            case Kind.ENDPOINT | Kind.LOCAL_ENDPOINT:  # first, since start-up may process 100,000 of these
+            case Kind.ENDPOINT | Kind.LOCAL_ENDPOINT:  # matched first: there may be 100,000 at start-up
                 self._derive_endpoint(item_id, body if isinstance(body, Endpoint) else None)
             case Kind.GRANT if item is not None:
                 self.grants.add(item)
@@ -188,7 +188,8 @@ class Tables(ABC):
     def _known(self, network_id: NetworkId, network: Network) -> Network | None:
         """Return the network including the subnets that grants have added.
 
-        Returns None if this version does not understand the record. It is still stored and forwarded.
+        Returns None if this version of meshd does not understand the network's record. The record is still
+        stored and forwarded.
         """
         known = with_opened(network, self.grants.opened(network_id))
         why = unreadable(network_id, known)
@@ -202,10 +203,10 @@ class Tables(ABC):
         return None if why else known
 
     def _update_subnets(self, network_id: NetworkId) -> None:
-        """Recompute a network's subnets after its first grant, or one that adds a subnet, has changed."""
+        """Recompute a network's subnets, which its grants can extend, after such a grant has changed."""
         item = self.store.get(Kind.NETWORK, network_id)
         if item is None or not isinstance(item.body, Network) or network_id not in self.networks:
-            return  # the network's record will pick up the grant when it is processed
+            return  # the network is not indexed yet; ``derive`` will add the subnets when it is
         network = self._known(network_id, item.body)
         if network is not None and network != self.networks.get(network_id):
             self.networks[network_id] = self.claims[network_id] = network
@@ -214,7 +215,7 @@ class Tables(ABC):
 
 
 def _programmed(facts: HostFacts | None) -> tuple[bytes, int, bytes, int] | None:
-    """Return the fields of a host's record that plan/ depends on."""
+    """Return the fields of a host's record that affect the kernel's desired state."""
     return None if facts is None else (facts.vtep, facts.underlay_mtu, facts.tunnel, facts.tunnel_port)
 
 

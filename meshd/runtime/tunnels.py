@@ -17,10 +17,10 @@ from meshd.plan.tunnel import Tunnel
 
 
 class Tunnels:
-    """Creates, repairs and removes the tunnel.
+    """Creates, repairs and removes the tunnel. Call its methods in the kernel thread.
 
-    ``wanted`` returns the desired tunnel, given the networks of endpoints that have no record yet. It is
-    called on the event loop's thread, and all methods on the kernel thread.
+    ``wanted`` is a callback for the event loop's thread, and returns the tunnel's desired state. Its argument
+    lists the networks on which an attach is in progress.
     """
 
     def __init__(
@@ -45,9 +45,9 @@ class Tunnels:
         self._left = True  # whether a tunnel may exist; an earlier daemon may have left one
 
     def ensure(self, want: Tunnel | None, *, deletions: bool, look: bool = False) -> Sequence[Named]:
-        """Bring the tunnel to the state ``want`` if that has changed or, with ``look``, unconditionally.
+        """Create or update the tunnel to match ``want``. Return the objects that another program had changed.
 
-        Returns the objects that another program had changed.
+        If ``want`` is the same as last time, the kernel is only checked if ``look`` is true.
         """
         if want is None:
             self.trouble, self.unanswered, self.by, self.barrier_fault = None, frozenset(), "", ""
@@ -73,7 +73,7 @@ class Tunnels:
         return [(each.object, each.what) for each in tunnel.findings(want, seen)]
 
     def _bar(self, want: Tunnel) -> None:
-        """Keep the routes that drop encrypted networks' traffic while the tunnel does not work."""
+        """After the tunnel has failed, install the routes that keep its traffic from leaving unencrypted."""
         try:
             self._kernel.bar(want)
             self.barrier_fault = self._kernel.detour(want)
@@ -83,7 +83,7 @@ class Tunnels:
     def drop(self, want: Tunnel | None, *, deletions: bool) -> None:
         """Remove the tunnel if it is no longer needed.
 
-        A tunnel that an earlier daemon left is removed only if ``deletions`` is true.
+        A tunnel from before the daemon's restart is removed only if ``deletions`` is true.
         """
         if want is not None or not self._left or not (deletions or self._told):
             return

@@ -13,13 +13,13 @@ _PHASE: trio.lowlevel.RunVar[float] = trio.lowlevel.RunVar("phase", 0.0)
 
 
 def follow_probes(starts: float) -> None:
-    """Record the time of the next probe, or inf if there is none. Later probes follow a period apart."""
+    """Align ``after`` with the next gossip probe, which is due at ``starts``. Does nothing for inf."""
     if math.isfinite(starts):
         _PHASE.set(starts % PROBE_PERIOD_S)
 
 
 def after(seconds: float) -> float:
-    """Return the probe time nearest to ``seconds`` from now, on trio's clock (within half a period)."""
+    """Return a deadline about ``seconds`` from now on trio's clock, rounded to the nearest gossip probe."""
     phase = _PHASE.get()
     periods = round((trio.current_time() + seconds - phase) / PROBE_PERIOD_S)
     return phase + periods * PROBE_PERIOD_S

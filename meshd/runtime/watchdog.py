@@ -1,7 +1,7 @@
 """Feeds the service manager's watchdog (sd_watchdog_enabled(3)) while all essential loops make progress.
 
-Each loop reports every iteration, and sleeps at most ``every_s`` between two. A loop that is stuck, for
-example in a kernel call that never returns, stops reporting.
+Each loop calls ``Loop.goes_round`` in every iteration, and sleeps at most ``Loop.every_s`` at a time. A loop
+that is stuck, for example in a kernel call that never returns, stops reporting.
 """
 
 import math
@@ -23,8 +23,8 @@ WATCHDOG_PATIENCE = {  # watchdog periods without a report after which a loop co
     "api": 0.5,
     "cni": 0.5,
     "docker": 0.5,
-    # The reconciler gets longer: the systemd unit's period is 30 s, but running nft may take NFT_TIMEOUT_S
-    # and a netlink reply NETLINK_REPLY_S.
+    # The reconciler's loop gets more time, because one step may wait NFT_TIMEOUT_S for nft and
+    # NETLINK_REPLY_S for a netlink reply, while the watchdog period is only 30 s.
     "netlink": 3.0,
 }
 
@@ -34,7 +34,7 @@ class Loop:
 
     def __init__(self, every_s: float = math.inf) -> None:
         self.every_s = every_s
-        self.last = 0.0  # trio.current_time()
+        self.last = 0.0  # when the loop last reported, on trio's clock
 
     def goes_round(self) -> None:
         """Report one iteration."""
@@ -54,7 +54,7 @@ def period_of(environ: Mapping[str, str], pid: int) -> float:
 
 
 class Watchdog:
-    """Watches the loops registered with ``loop``. Docker's loop, for example, exists only with Docker."""
+    """Notifies systemd's watchdog as long as no loop that was registered with ``loop`` has stalled."""
 
     def __init__(self, period_s: float = math.inf) -> None:
         self.period_s = period_s

@@ -1,7 +1,7 @@
 """A worker thread that runs blocking jobs for the event loop, one at a time and in order.
 
-trio.to_thread.run_sync picks and renames a thread for each call and yields to the event loop before it
-starts, which together takes as long as a short job.
+trio.to_thread.run_sync is not used, because its overhead per call (picking a thread, renaming it, and
+yielding to the event loop) is as long as a short job.
 """
 
 import queue
