@@ -33,6 +33,7 @@ def pytest_runtestloop(session: pytest.Session) -> Generator[None, object, objec
     """Start the fork servers before the workers, which then share them."""
     normally = any(os.environ.get(name) == "1" for name in ("MESHD_NO_FORK", "MESHD_REAL", "MESHD_SOAK"))
     needed = any(item.get_closest_marker("lab") for item in session.items)
+    needed &= not session.config.option.collectonly
     with forked.programs() if needed and not normally else nullcontext():
         return (yield)
 

@@ -13,7 +13,7 @@ MINUTES = 20
 
 
 def page(host: Host) -> str:
-    return host.run("meshctl", "metrics").stdout
+    return host.meshctl("metrics").stdout
 
 
 def firing(metrics: str, folder: Path, *, up: bool = True, growing: str = "") -> set[str]:
@@ -25,20 +25,15 @@ def firing(metrics: str, folder: Path, *, up: bool = True, growing: str = "") ->
         said = f'{(labels or "{}")[:-1].rstrip(",")}{"," if labels else ""}instance="h"}}'
         series.append({"series": name + said, "values": f"{float(value):f}+{grows}x{4 * MINUTES}"})
     alerts = re.findall(r"alert: (\w+)", ALERTS.read_text())
-    tests = [
+    queries = [
         {
-            "interval": "15s",
-            "input_series": series,
-            "promql_expr_test": [
-                {
-                    "expr": f'count(ALERTS{{alertname="{alert}",alertstate="firing"}}) or vector(0)',
-                    "eval_time": f"{MINUTES}m",
-                    "exp_samples": [{"labels": "{}", "value": 0}],
-                }
-            ],
+            "expr": f'count(ALERTS{{alertname="{alert}",alertstate="firing"}}) or vector(0)',
+            "eval_time": f"{MINUTES}m",
+            "exp_samples": [{"labels": "{}", "value": 0}],
         }
         for alert in alerts
     ]
+    tests = [{"interval": "15s", "input_series": series, "promql_expr_test": queries}]
     file = folder / "tests.yml"
     file.write_text(json.dumps({"rule_files": [str(ALERTS)], "tests": tests}))
     done = subprocess.run(

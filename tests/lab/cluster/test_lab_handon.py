@@ -38,6 +38,7 @@ def network_on(lab: Lab, name: str, cidr: str) -> dict[str, Any]:
     return made
 
 
+@pytest.mark.long
 def test_an_address_moves_on_and_on_among_four_hosts(lab4: Lab) -> None:
     network_on(lab4, "blue", "10.91.0.0/24")
     owner, *others = lab4.hosts[1:]

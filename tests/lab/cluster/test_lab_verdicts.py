@@ -33,6 +33,7 @@ def id_of(host: Host) -> str:
     return str(host.status()["host"]["id"])[:8]
 
 
+@pytest.mark.long
 def test_two_hosts_with_one_address_are_named_by_themselves_and_by_others(trio_of_hosts: Lab) -> None:
     first, second, third = trio_of_hosts.hosts
     third.stop()

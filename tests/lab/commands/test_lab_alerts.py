@@ -15,26 +15,26 @@ from tests.lab.labtools import Attach, NewNetwork
 from tests.support.alerts import ALERTS, firing, page
 
 
-def test_promtool_accepts_the_rules_and_nothing_fires_while_all_is_well(lab3: Lab, tmp_path: Path) -> None:
+def test_promtool_accepts_the_rules_and_nothing_fires_while_all_is_well(lab2: Lab, tmp_path: Path) -> None:
     subprocess.run(["promtool", "check", "rules", str(ALERTS)], check=True, capture_output=True)
-    assert firing(page(lab3.hosts[0]), tmp_path) == set()
+    assert firing(page(lab2.hosts[0]), tmp_path) == set()
 
 
-def test_a_daemon_that_is_away_fires_for_itself_and_on_the_others(lab3: Lab, tmp_path: Path) -> None:
-    first, _, third = lab3.hosts
-    third.kill()
-    wait_for("it is noticed", 60, lambda: 'host="host3"' in page(first))
-    assert third.run("meshctl", "metrics").returncode == 3
+def test_a_daemon_that_is_away_fires_for_itself_and_on_the_others(lab2: Lab, tmp_path: Path) -> None:
+    first, second = lab2.hosts
+    second.kill()
+    wait_for("it is noticed", 60, lambda: 'host="host2"' in page(first))
+    assert second.meshctl("metrics").returncode == 3
     assert firing("", tmp_path, up=False) == {"MeshdDown"}
     assert "MeshdHostFailed" in firing(page(first), tmp_path)
-    third.start()
-    third.wait_alive(3)
+    second.start()
+    second.wait_alive(2)
 
 
 def test_a_device_that_somebody_else_has_put_in_place_of_ours_fires(
-    lab3: Lab, new_network: NewNetwork, attach: Attach, tmp_path: Path
+    lab2: Lab, new_network: NewNetwork, attach: Attach, tmp_path: Path
 ) -> None:
-    first = lab3.hosts[0]
+    first = lab2.hosts[0]
     device = f"mv{attach(first, new_network()).devices}"
     os.kill(first.pid, signal.SIGSTOP)  # or it may put its own back in between
     try:
@@ -50,9 +50,9 @@ def test_a_device_that_somebody_else_has_put_in_place_of_ours_fires(
 
 
 def test_a_service_without_backends_fires(
-    lab3: Lab, new_network: NewNetwork, attach: Attach, tmp_path: Path
+    lab2: Lab, new_network: NewNetwork, attach: Attach, tmp_path: Path
 ) -> None:
-    first, network = lab3.hosts[0], new_network()
+    first, network = lab2.hosts[0], new_network()
     first.json("service", "create", network, "web", "--port", "80")
     try:
         wait_for("it is counted", SETTLE_S, lambda: 'service="web",state="ready"} 0' in page(first))
@@ -64,8 +64,8 @@ def test_a_service_without_backends_fires(
         first.json("service", "rm", "web")
 
 
-def test_an_open_key_fires(lab3: Lab, tmp_path: Path) -> None:
-    first = lab3.hosts[0]
+def test_an_open_key_fires(lab2: Lab, tmp_path: Path) -> None:
+    first = lab2.hosts[0]
     (first.dir / "state" / "keyring").chmod(0o644)
     try:
         wait_for("it is told of", SETTLE_S, lambda: 'kind="exposed-secrets"' in page(first))
@@ -74,8 +74,8 @@ def test_an_open_key_fires(lab3: Lab, tmp_path: Path) -> None:
         (first.dir / "state" / "keyring").chmod(0o600)
 
 
-def test_a_daemon_without_processor_time_fires(lab3: Lab, tmp_path: Path) -> None:
-    first = lab3.hosts[0]
+def test_a_daemon_without_processor_time_fires(lab2: Lab, tmp_path: Path) -> None:
+    first = lab2.hosts[0]
     os.kill(first.pid, signal.SIGSTOP)
     try:
         with pytest.raises(subprocess.TimeoutExpired):
@@ -86,10 +86,10 @@ def test_a_daemon_without_processor_time_fires(lab3: Lab, tmp_path: Path) -> Non
     assert "MeshdLate" in firing(page(first), tmp_path)
 
 
-def test_hosts_that_cannot_compare_fire(lab3: Lab, tmp_path: Path) -> None:
-    first, second, _ = lab3.hosts
+def test_hosts_that_cannot_compare_fire(lab2: Lab, tmp_path: Path) -> None:
+    first, second = lab2.hosts
     drop = "add table inet cut; add chain inet cut in { type filter hook input priority -300; }; add rule inet cut in tcp dport 7947 drop"
-    for host in lab3.hosts:
+    for host in lab2.hosts:
         host.run("nft", drop)
     labels = [flag for n in range(40) for flag in ("--label", f"l{n}={'x' * 60}")]  # too large for a datagram
     try:
@@ -98,7 +98,7 @@ def test_hosts_that_cannot_compare_fire(lab3: Lab, tmp_path: Path) -> None:
         found = firing(page(second), tmp_path, growing="meshd_disagreement_seconds")
         assert "MeshdHostsDisagree" in found
     finally:
-        for host in lab3.hosts:
+        for host in lab2.hosts:
             host.run("nft", "delete table inet cut")
     first.wait_network("large")
     second.json("network", "rm", "large")

@@ -10,6 +10,8 @@ from typing import Any
 
 import pytest
 
+from meshctl.lab.cluster import Lab
+
 MESHCTL = str(Path(sys.executable).parent / "meshctl")
 
 
@@ -83,10 +85,9 @@ def test_a_lab_comes_up_is_used_loses_a_daemon_gets_it_back_and_goes_down(lab_di
     assert not lab_dir.exists()
 
 
-def test_a_namespace_made_on_a_host_of_a_lab_can_be_attached_there(lab_dir: Path) -> None:
-    where = ("--dir", str(lab_dir))
-    [host] = rows("up", "--hosts", "1", *where)
-    made = f"{host['ns']}-made"  # goes with the lab
+def test_a_namespace_made_on_a_host_of_a_lab_can_be_attached_there(lab1: Lab) -> None:
+    where = ("--dir", str(lab1.dir))
+    made = f"{lab1.hosts[0].ns}-made"  # goes with the lab
 
     def on_host(*command: str) -> str:
         done = meshctl("lab", "exec", *where, "host1", "--", *command)
@@ -98,6 +99,7 @@ def test_a_namespace_made_on_a_host_of_a_lab_can_be_attached_there(lab_dir: Path
     assert "eth7" in on_host("ip", "netns", "exec", made, "ls", "/sys/class/net")
     links = {link["ifname"] for link in json.loads(on_host("ip", "-j", "link"))}
     assert set(on_host("ls", "/sys/class/net").split()) == links  # not this machine's
+    lab1.hosts[0].json("detach", "bridge", "--netns", made)
     assert on_host("ip", "netns", "delete", made) == ""
     assert namespaces(made) == []
 
