@@ -260,6 +260,11 @@ def published(stack, options):
     site = Site(stack, 2)
     site.network("proxied", "--host-access")
     site.attach(site.hosts[0], network="proxied")  # gives the host its own address there, for HAProxy
+    for ns in (
+        site.lab.lan,
+        site.hosts[0].ns,
+    ):  # or closed connections use up wrk's and HAProxy's source ports
+        wires.set_sysctls(ns, {"ipv4/tcp_max_tw_buckets": "1000"})
     for number, where in ((1, "another host"), (0, "the called host")):
         print(f"The backend is on {where}:")
         compare_with_haproxy(stack, site, number, options.rounds)
