@@ -18,6 +18,9 @@ first (``same``), unless the network isolates its endpoints. Containers may not 
 ports of other hosts either: a masqueraded packet would arrive with this host's address, and VXLAN trusts
 members.
 
+``inward``: packets that are routed into a network. Translated connections come first, so that a published
+port's packets need no further lookup.
+
 ``open``: a new connection into a network needs a published port or the operator's own DNAT. Masquerading
 alone does not keep out a LAN host that adds a route. Containers with routed addresses also answer pings.
 
@@ -147,13 +150,16 @@ _INET = """\
 		tcp flags syn / syn,rst jump m_clamp
 		iifname @m_internal drop
 		oifname @m_internal drop
-		iifname @m_bridges oifname @m_bridges ct status dnat accept
-		iifname @m_bridges oifname @m_bridges goto m_open
+		oifname @m_bridges goto m_inward
 		udp dport CLOSED_UDP FROM_CONTAINERS OUTWARD drop
 		tcp dport CLOSED_TCP FROM_CONTAINERS OUTWARD drop
-		oifname @m_bridges ct state established,related accept
-		oifname @m_bridges ct status dnat accept
-		oifname @m_bridges goto m_open
+	}
+
+	chain m_inward {
+		ct status dnat accept
+		iifname @m_bridges goto m_open
+		ct state established,related accept
+		goto m_open
 	}
 
 	chain m_open {
