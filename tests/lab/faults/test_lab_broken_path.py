@@ -5,9 +5,12 @@ import json
 
 import pytest
 
+from meshctl.lab.cluster import Lab
 from meshctl.lab.host import SETTLE_S, wait_for
 from tests.lab import wireguard
 from tests.support.alerts import firing, page
+
+pytestmark = pytest.mark.guest
 
 FOUND_S = 3 * SETTLE_S
 
@@ -98,7 +101,6 @@ def tunnels(lab3):
 
 
 @pytest.mark.long
-@pytest.mark.guest
 def test_an_encrypted_path_is_tested_through_the_tunnel(lab3, tunnels, new_network, attach):
     first, second, _ = lab3.hosts
     network, before = new_network("--encrypted"), count(first, "arrived")
@@ -108,3 +110,21 @@ def test_an_encrypted_path_is_tested_through_the_tunnel(lab3, tunnels, new_netwo
         line = reported(first)
         assert "from host1 to host2 (WireGuard, UDP port 17947)" in line
     healed(lab3)
+
+
+@pytest.mark.long
+def test_a_path_on_an_ipv6_underlay_is_tested(tmp_path):
+    lab = Lab.up(2, tmp_path / "lab", underlay=6)
+    try:
+        first, second = lab.hosts
+        first.json("network", "create", "blue")
+        for host in lab.hosts:
+            host.wait_network("blue")
+            host.json("attach", "blue", "--netns", f"/run/netns/{lab.container(f'on{host.name}')}")
+        wait_for("the path is tested", FOUND_S, lambda: count(first, "arrived"))
+        with dropping(second, "input", "udp dport 4789"):
+            assert "from host1 to host2 (VXLAN, UDP port 4789)" in reported(first)
+            assert "host2 drops" in first.meshctl("ping", "host2").stdout
+        healed(lab)
+    finally:
+        lab.down()
