@@ -13,6 +13,7 @@ from browser import Browser, browser
 from meshctl.commands import flows
 from meshctl.commands.map import page
 from meshctl.lab.cluster import Lab
+from meshctl.lab.host import wait_for
 from tests.support.answers_policy import DENIED, ENTRIES, SERVICES
 
 pytestmark = pytest.mark.long
@@ -113,7 +114,7 @@ def test_few_hosts_have_a_line_for_each_path_and_many_a_cell(window: Browser, tm
     told["checks"]["paths"]["flaws"] = [{"from": host_id(1), "to": host_id(2), "mtu": 1400}]
     show(window, tmp_path, told)
     lines = window.ask("[...byId('lines').querySelectorAll('text')].map(each => each.textContent)")
-    assert sorted(lines) == ["! lost: over 1400 bytes, 0.2 ms", "0.2 ms", "0.2 ms"]
+    assert sorted(lines) == ["! lost h1 → h2: over 1400 bytes, 0.2 ms", "0.2 ms", "0.2 ms"]
     assert window.ask("byId('path-rows').innerText").startswith("h1\th2\t0.2 ms\tover 1400 bytes")
     show(window, tmp_path, documents(30, 0))
     window.ask("document.querySelector('canvas').focus()")
@@ -177,6 +178,33 @@ def test_the_served_page_follows_the_cluster(window: Browser, lab: Lab) -> None:
         finally:
             serving.send_signal(signal.SIGINT)
     window.wait("byId('title').textContent === '✕ No news from the cluster'")
+
+
+def test_a_closed_port_is_shown_with_both_hosts_and_the_direction(window: Browser, tmp_path: Path) -> None:
+    lab = Lab.up(3, tmp_path / "lab")
+    try:
+        first, second, third = lab.hosts
+        second.run(
+            "nft", "table inet site { chain c { type filter hook input priority 0; udp dport 4789 drop; }; }"
+        )
+        first.json("network", "create", "blue")
+        for host in (first, second):
+            host.wait_network("blue")
+            host.json("attach", "blue", "--netns", f"/run/netns/{lab.container(f'on{host.name}')}")
+        wait_for("the path is reported", 60, lambda: third.get("paths")["broken"])
+        command = [sys.executable, "-m", "meshctl", "--socket", str(third.socket), "map", "--serve"]
+        with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as serving:
+            try:
+                assert serving.stdout is not None
+                window.open(serving.stdout.readline().strip())
+                window.wait("byId('problems').innerText.includes('from host1 to host2')")
+                assert "from host2 to host1" not in window.ask("byId('problems').innerText")
+                assert title(window) == "✕ Trouble at host1 and host2"
+                window.wait("byId('lines').textContent.includes('lost host1 → host2: all container traffic')")
+            finally:
+                serving.send_signal(signal.SIGINT)
+    finally:
+        lab.down()
 
 
 def test_services_show_their_backends_and_those_that_are_out_come_first(
