@@ -15,7 +15,7 @@ from meshd import __version__
 from meshd.feature import Metric
 from meshd.features import FEATURES
 from meshd.hosts.expiry import Expiry
-from meshd.hosts.health import health
+from meshd.hosts.health import health, problems
 from meshd.http.exchange import Response
 from meshd.networks import networks
 from meshd.runtime.cluster import Cluster
@@ -149,7 +149,7 @@ METRICS = (
     Metric("member_failed_since_seconds",
            "Unix time at which this host first saw each failed host as failed.", failed_since, ("host",)),
     Metric("alarm", "1 for each active alarm. `meshctl doctor` explains them.",
-           lambda cluster: {alarm.kind.code: 1 for alarm in cluster.alarms.active()}, ("kind",)),
+           lambda cluster: {alarm.kind.code: 1 for alarm in problems(cluster)}, ("kind",)),
     Metric("network_endpoints", "Number of this host's endpoints on each network.",
            endpoints_here, ("network",)),
 )  # fmt: skip

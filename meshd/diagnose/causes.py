@@ -11,6 +11,7 @@ from typing import Literal, NamedTuple
 
 from meshd import shell
 from meshd.diagnose.facts import Device, End, Route, Rule, Seen, Step, Survey
+from meshd.monitor.local import conntrack_limit
 from meshd.plan.names import MARK
 
 OWN_TABLE = re.compile(rf" of table \w+ {MARK}([-_]\w+)*$")
@@ -18,7 +19,9 @@ IPTABLES_CHAIN = re.compile(r"[A-Z][\w-]*|ufw6?-.*")
 IPTABLES_TABLES = ("filter", "raw", "mangle", "nat", "security")
 MAIN_TABLE = 254
 ARP_IGNORE_ALL = 8
-CONNTRACK_FULL = 0.99  # entries expire all the time, so a full table is rarely exactly full
+# On a busy interface, these qdiscs drop some packets of other traffic. They never stop a flow completely.
+QUEUES = ("fq_codel", "fq", "fq_pie", "cake", "mq", "pfifo_fast")
+PLAIN_QDISCS = (*QUEUES, "noqueue", "noop", "")
 
 
 class Place(NamedTuple):
@@ -59,9 +62,9 @@ class Traffic(NamedTuple):
         return cls(f"UDP {port}", f"udp dport {port}", f"-p udp --dport {port}")
 
     @classmethod
-    def between(cls, one: str, other: str) -> "Traffic":
-        """Describe the packets between two addresses, in both directions."""
-        ip, both = "ip6" if ":" in one else "ip", f"{one},{other}"
+    def between(cls, one: str, *others: str) -> "Traffic":
+        """Describe the packets between some addresses, in all directions."""
+        ip, both = "ip6" if ":" in one else "ip", ",".join(dict.fromkeys((one, *others)))
         return cls(
             "these packets", f"{ip} saddr {{ {both} }} {ip} daddr {{ {both} }}", f"-s {both} -d {both}"
         )
@@ -117,6 +120,34 @@ def changed(place: Place, seen: Seen, what: str, traffic: Traffic, *also: str) -
         yield place.fault_line("firewall", detail, _accept(seen.changed_by, traffic), hint)
 
 
+def rewritten(place: Place, seen: Seen, what: str, *, source: bool = False) -> Iterator[Step]:
+    """Report that the probes' destination, or their ``source``, changes although no nftables rule matched."""
+    for start, end in (("sent", "leaves"), ("arrives", "taken"), ("arrives", "routed")):
+        before, after = seen.headers.get(start), seen.headers.get(end)
+        if seen.changed or before is None or after is None:
+            continue
+        if source and before[0] != after[0]:
+            change = f"their source becomes {after[0]}"
+        elif before[1:] != after[1:]:
+            change = f"their destination becomes {after[1]}" + (f" port {after[2]}" if after[2] else "")
+        else:
+            continue
+        program = "ip6tables-legacy" if ":" in after[0] else "iptables-legacy"
+        hint = (
+            f"delete the NAT rule (`{program} -t nat -S` lists them); "
+            "if it is already gone, delete the entries that it left in conntrack"
+        )
+        yield place.fault("nat", f"{place} rewrites {what} (NAT): {change}", hint=hint)
+
+
+def source_nat(place: Place, seen: Seen, what: str) -> Iterator[Step]:
+    """Report NAT that really changes the source address of a host's own packets to another host."""
+    before, after = seen.headers.get("sent"), seen.headers.get("leaves")
+    if before is not None and after is not None and before[0] != after[0]:
+        yield from changed(place, seen, what, Traffic.of("to", before[1]), "snat", "masquerade")
+        yield from rewritten(place, seen, what, source=True)
+
+
 def legacy(place: Place, survey: Survey, what: str, traffic: Traffic, *skipped: str) -> Iterator[Step]:
     """Name the iptables-legacy rule whose counter rose. The probes did not pass the ``skipped`` chains."""
     for rule in [rule for rule in survey.legacy if rule.chain not in skipped][:1]:
@@ -146,11 +177,10 @@ def _accept(rule: Rule | None, traffic: Traffic) -> str:
 def conntrack(place: Place, survey: Survey) -> Iterator[Step]:
     """Report a full connection tracking table."""
     count, most = (survey.settings.get(f"net.netfilter.nf_conntrack_{name}", 0) for name in ("count", "max"))
-    if most and count >= CONNTRACK_FULL * most:
+    if setting := conntrack_limit(count, most):
         detail = (
             f"{place}'s conntrack table is full ({count} of {most} entries), so new connections are dropped"
         )
-        setting = f"net.netfilter.nf_conntrack_max={max(4 * most, 262144)}"
         yield Place(place.host).fault("conntrack", detail, "sysctl", "-w", setting)
 
 
@@ -216,8 +246,8 @@ def strays(route: Route) -> bool:
 def wrong_route(place: Place, route: Route, why: str) -> Step:
     """Report a route that leads the wrong way, as ``why`` explains."""
     ip, to = _ip(route), route.destination
-    way = f"via {route.gateway} on {route.device}" if route.gateway else f"out of {route.device}"
-    detail = f"{place} routes packets for {to} {way} (route {_entry(route)}{_by_rule(route)}), {why}"
+    leads = f"via {route.gateway} on {route.device}" if route.gateway else f"out of {route.device}"
+    detail = f"{place} routes packets for {to} {leads} (route {_entry(route)}{_by_rule(route)}), {why}"
     if route.rule:
         command = ("rule", "add", "pref", route.rule - 1, "to", route.subnet or to, "lookup", "main")
         return place.fault("route", detail, *ip, *command, hint="exempt these packets from that rule")
@@ -256,11 +286,11 @@ def misrouted(place: Place, route: Route | None) -> Iterator[Step]:
 
 
 def overlapping_subnet(
-    place: Place, route: Route, device: Device, subnet: str, network: str
+    place: Place, route: Route, device: Device, subnet: str, network: str, *, also_equal: bool = False
 ) -> Iterator[Step]:
     """Report that another interface's subnet captures packets for the ``subnet`` of ``device``."""
     captured = route.kind == "unicast" and route.device == route.subnet_device != device.name
-    if captured and route.subnet != subnet:  # a second interface on the same network is fine
+    if captured and (also_equal or route.subnet != subnet):  # a container may be on one network twice
         detail = (
             f"{place} routes packets for {route.destination} out of {route.device}, "
             f"whose subnet {route.subnet} overlaps {network}'s {subnet}"
@@ -268,6 +298,22 @@ def overlapping_subnet(
         command = (*_ip(route), "route", "replace", route.destination, "dev", device.name, *_table(route))
         hint = f"give {route.device} another subnet, or route this address past it"
         yield place.fault("route", detail, *command, hint=hint)
+
+
+def past_bridge(
+    place: Place, route: Route | None, bridge: Device | None, subnet: str, network: str
+) -> Iterator[Step]:
+    """Report that a host does not route the packets for one of its containers to that container's bridge."""
+    yield from no_route(place, route)
+    yield from misrouted(place, route)
+    if route is not None and bridge is not None:
+        yield from overlapping_subnet(place, route, bridge, subnet, network, also_equal=True)
+
+
+def way(route: Route) -> str:
+    """Say by which interface and gateway a route leads, and which rule selects it."""
+    found = f"via {route.gateway} on {route.device}" if route.gateway else f"by {route.device}"
+    return found + (f" (table {route.table}, which ip rule {route.rule} selects)" if route.rule else "")
 
 
 def wrong_neighbour(place: Place, route: Route, name: str, mac: str) -> Iterator[Step]:
@@ -337,10 +383,40 @@ def ignores_arp(place: Place, device: Device | None, everywhere: int = 0) -> Ite
         yield place.fault("neighbour", detail, "sysctl", "-w", *settings)
 
 
-def traffic_control(place: Place, devices: Iterable[Device | None], what: str) -> Iterator[Step]:
-    """Report a tc qdisc or filter that dropped packets while the probes were sent."""
+def no_carrier(place: Place, device: Device | None) -> Iterator[Step]:
+    """Report an interface whose link is down."""
+    if device is not None and not device.carrier:
+        hint = "check the cable and the switch port"
+        yield place.fault("link", f"{place}'s {device.name} has no carrier", hint=hint)
+
+
+def ignores_pings(place: Place, survey: Survey, address: str) -> Iterator[Step]:
+    """Report a namespace that answers no pings to ``address``."""
+    name = "net.ipv6.icmp.echo_ignore_all" if ":" in address else "net.ipv4.icmp_echo_ignore_all"
+    if survey.settings.get(name):
+        yield place.fault("setting", f"{place} ignores pings: {name} is 1", "sysctl", "-w", f"{name}=0")
+
+
+def suspects(devices: Iterable[tuple[object, Device | None]]) -> list[str]:
+    """List the programs and queues that can drop, divert or delay packets without leaving any evidence."""
+    found = []
+    for owner, device in devices:
+        if device is not None:
+            present = {
+                "the XDP program": device.xdp,
+                "a tc filter": device.filters,
+                f"the tc qdisc {device.root_qdisc}": device.root_qdisc not in PLAIN_QDISCS,
+            }
+            found += [f"{what} on {owner}'s {device.name}" for what, there in present.items() if there]
+    return [*dict.fromkeys(found)]
+
+
+def traffic_control(
+    place: Place, devices: Iterable[Device | None], what: str, *, partial: bool = False
+) -> Iterator[Step]:
+    """Report a tc qdisc or filter that dropped packets meanwhile. ``partial``: some probes did pass."""
     for device in filter(None, devices):
-        for qdisc in device.dropping:
+        for qdisc in (each for each in device.dropping if partial or each.kind not in QUEUES):
             by = f"qdisc {qdisc.kind}" if qdisc.parent == "root" else f"a filter of qdisc {qdisc.kind}"
             detail = (
                 f"traffic control (tc) on {place}'s {device.name} drops {what}: "
@@ -358,3 +434,15 @@ def wrong_mtu(
             f"{place}'s {device.name} has MTU {device.mtu}, but {network} needs {mtu}: large packets are lost"
         )
         yield place.fault("mtu", detail, "ip", "link", "set", device.name, "mtu", mtu)
+
+
+def wrong_route_mtu(place: Place, route: Route | None, mtu: int, network: str) -> Iterator[Step]:
+    """Report a route whose own MTU is below the ``mtu`` that a network needs."""
+    if route is not None and 0 < route.mtu < mtu:
+        detail = (
+            f"{place}'s route {_entry(route)} sets MTU {route.mtu}, but {network} needs {mtu}: "
+            "large packets are lost"
+        )
+        via = ("via", route.gateway) if route.gateway else ()
+        entry = (route.prefix, *via, "dev", route.device, *_table(route))
+        yield place.fault("mtu", detail, *_ip(route), "route", "replace", *entry, "mtu", mtu)

@@ -13,11 +13,12 @@ import msgspec
 import trio
 
 from meshd import __version__, shell
-from meshd.diagnose import kubernetes
+from meshd.diagnose import hostsurvey, kubernetes
 from meshd.errors import KernelError, MeshdError
 from meshd.hosts import queries
 from meshd.hosts.health import problems
 from meshd.model import HostId, text_first
+from meshd.monitor.local import LocalChecks
 from meshd.networks import encryption
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.hooks import ABSENT, FAIL, OK, WARN, Finding
@@ -30,11 +31,13 @@ CLOCK_OFF_S = 2.0  # clock offset that causes a warning; it is harmless, but mak
 AGREED_S = 60.0  # warn if no peer's digest has matched for this long; they are compared every second or two
 ROOM_MIN_BYTES = 64 * 1024 * 1024
 LAG_S = 1.0
+COMPARE_S = 3.0
 
 
 WATCHED = (
     "address", "peers", "identity", "state", "keys", "networks", "bridges", "other firewalls",
-    "other programs", "neighbour tables", "checksums", "names", "settings", "Docker",
+    "other programs", "neighbour tables", "checksums", "names", "settings", "Docker", "endpoints",
+    "conntrack",
 )  # fmt: skip
 """The checks that are listed as ok while they have no alarm. An alarm may also name any other check."""
 
@@ -154,17 +157,32 @@ async def clocks(cluster: Cluster) -> Finding:
             if not others
             else Finding("clock", WARN, "no other host answers queries over TCP")
         )
+    if silent := sorted({*map(cluster.host_name, others)} - off.keys()):
+        detail = f"{text_first(silent, NAMED_MAX)}: no answer to queries over TCP"
+        return Finding("clock", WARN, detail, shell.meshctl("ping", silent[0]))
     name, most = max(off.items(), key=lambda each: abs(each[1]))
     if abs(most) >= CLOCK_OFF_S:
         return Finding("clock", WARN, f"{most:+.1f} s relative to {name}", "timedatectl status")
     return Finding("clock", OK, f"within {max(abs(most), 0.1):.1f} s of {len(off)} other hosts")
 
 
+async def _unnoticed(cluster: Cluster) -> list[Finding]:
+    """Compare the kernel afresh, because changes to iptables-legacy are noticed only after a while."""
+    with suppress(KernelError), trio.move_on_after(COMPARE_S):
+        if not any(cluster.reconciler.counts().values()):
+            missing = (await cluster.reconciler.diff())["missing"]
+            return [
+                Finding("kernel", WARN, f"{each.what}: {each.why}", "meshctl diff") for each in missing[:1]
+            ]
+    return []
+
+
 async def examine(cluster: Cluster) -> list[Finding]:
     """Run all checks on this host, and return the worst findings first."""
-    with suppress(KernelError):  # reread the forwarding sysctls, because changing them sends no event
-        cluster.forwarding = await cluster.reconciler.in_kernel_thread(cluster.kernel.forwarding)
+    with suppress(KernelError):
+        await cluster.part(LocalChecks).run(thorough=True)
     found = [look(cluster) for look in LOOKED_AT]
+    found += [*await _unnoticed(cluster), *await hostsurvey.findings(cluster)]
     found += [await clocks(cluster), *watched(cluster)]
     found += [
         Finding(check.name, OK if check.passed else WARN, check.detail, check.remedy)

@@ -36,7 +36,8 @@ log = structlog.get_logger("meshd.trace")
 
 WATCHED_S = 20.0  # a watch expires after this long if its caller never ends it
 # The daemon sends enough probes to show partial loss; the source container also sends its own.
-PROBES, PROBE_EVERY_S = 32, 0.025
+PROBES, PROBE_EVERY_S = 32, 0.033  # over a second in all, the interval at which ARP is repeated
+TRANSLATED_MAX = 16
 MEASURED_TRIES = 140
 # Polling interval of the path MTU test, which takes one round trip, or seconds if the MTU is reduced.
 MEASURED_EVERY_S = 0.05
@@ -53,11 +54,16 @@ class Question(msgspec.Struct, frozen=True):
     ends: tuple[End, End]  # FROM and TO
     network: HexId  # "" if the hosts share no network
     watch: WatchName = ""  # name of the packet watch; "" if no fault is being traced
-    port: int = 0  # TCP port, or 0 for any
+    port: int = 0  # TCP or UDP port, or 0 for any
     internal: bool = False  # the network has no gateway, so the host cannot reach TO
     marks: dict[
         str, Annotated[int, msgspec.Meta(ge=0, lt=2**32)]
     ] = {}  # firewall marks of the watched packets, keyed like Survey.routes
+    udp: bool = False
+    translated: Annotated[
+        tuple[tuple[str, int], ...], msgspec.Meta(max_length=TRANSLATED_MAX)
+    ] = ()  # as in Path
+    upstream: Annotated[tuple[str, ...], msgspec.Meta(max_length=TRANSLATED_MAX)] = ()  # as in Path
 
     def other(self, me: HostId) -> End:
         """Return the end that is not on this host, or FROM if both are."""
@@ -86,12 +92,17 @@ async def begin(cluster: Cluster, asked: Question) -> bool:
 
 
 async def end(cluster: Cluster, asked: Question) -> dict[str, Seen]:
-    """End the watch and return its observations, by flow."""
+    """End the watch and return its observations, by flow.
+
+    "out" and "back" combine all probes. "out_container" and "back_container" lack the daemon's own.
+    """
     found = await cluster.reconciler.in_kernel_thread(cluster.kernel.packets.end, asked.watch)
     seen = {flow: from_sight(sight) for flow, sight in found.items()}
     # Take packet counts from the daemon's probes only, because both hosts watch all of those.
     for flow in ("out", "back"):
         real, counted = seen.get(flow, Seen()), seen.pop(f"{flow}_counted", Seen())
+        if real.stages:
+            seen[f"{flow}_container"] = real
         if real.stages or real.dropped or counted.stages or counted.dropped:
             told = real if real.dropped or (real.stages and not counted.dropped) else counted
             seen[flow] = msgspec.structs.replace(
@@ -113,10 +124,19 @@ def flows(cluster: Cluster, asked: Question) -> dict[str, list[str]]:
     for word, sender, receiver in (("out", source, target), ("back", target, source)):
         if sender.ip and receiver.ip:
             ips = ip_address(sender.ip).packed, ip_address(receiver.ip).packed
-            *found[word], counted = packetwatch.in_tunnel(*ips, cluster.settings.vxlan.port)
+            *found[word], counted = packetwatch.in_tunnel(
+                *ips, cluster.settings.vxlan.port, asked.port * asked.udp
+            )
             found[f"{word}_counted"] = [counted]
             to = ips[1] if sender.host else b""  # an answer from outside is addressed to the host
-            found[f"{word}_bare"] = packetwatch.bare(ips[0], to, asked.port, answer=word == "back")
+            found[f"{word}_bare"] = packetwatch.bare(
+                ips[0], to, asked.port, answer=word == "back", udp=asked.udp
+            )
+            for address, port in asked.translated:
+                pair = ip_address(source.ip).packed, ip_address(address).packed
+                found[f"{word}_bare"] += packetwatch.bare(
+                    *(pair if word == "out" else pair[::-1]), port, answer=word == "back", udp=asked.udp
+                )
             if sender.host:
                 found[f"{word}_arp"] = packetwatch.resolution(ips[0])
         sent = sender.host == cluster.me.hex()
@@ -127,6 +147,9 @@ def flows(cluster: Cluster, asked: Question) -> dict[str, list[str]]:
         found["control_out"] = [packetwatch.connections(address, port, sent=True)]
         found["control_in"] = [packetwatch.connections(address, port, sent=False)]
         found["host_arp"] = packetwatch.resolution_with(address)
+    for server in (ip_address(each).packed for each in asked.upstream):
+        found.setdefault("relay_out", []).append(packetwatch.between_hosts(text_ip(server), 53, sent=True))
+        found.setdefault("relay_back", []).extend(packetwatch.bare(server, b"", 53, answer=True, udp=True))
     return found
 
 
@@ -172,17 +195,18 @@ async def look(cluster: Cluster, asked: Question) -> Facts:
         if asked.watch:
             nursery.start_soon(note, "rows", _rows, cluster, asked)
             nursery.start_soon(_send_probes, cluster, asked)
-            if _is_here(cluster, target) and not asked.internal:
+            if _is_here(cluster, target) and not asked.internal and not asked.udp:
                 nursery.start_soon(note, "answer", answered, target.ip, asked.port)
     return Facts(**found)
 
 
 async def examine(cluster: Cluster, asked: Question) -> Survey:
-    """Survey this host while probes are sent. Raises KernelError."""
+    """Survey this host, and send probes meanwhile if a fault is being traced. Raises KernelError."""
     in_kernel_thread = cluster.reconciler.in_kernel_thread
     try:
         before = await in_kernel_thread(survey.read_counters)
-        await _send_probes(cluster, asked)
+        if asked.watch:
+            await _send_probes(cluster, asked)
         found = await in_kernel_thread(
             survey.survey, _devices(cluster, asked), _packets(cluster, asked), before
         )
@@ -247,9 +271,12 @@ def _packets(cluster: Cluster, asked: Question) -> dict[str, Packet]:
         found["tunnel"] = Packet(address, own, protocol=socket.IPPROTO_UDP, port=port)
     bridge = _devices(cluster, asked).get("bridge")
     if bridge and source.ip and not target.host:
-        protocol = socket.IPPROTO_TCP if asked.port else 0
+        protocol = socket.IPPROTO_UDP if asked.udp else socket.IPPROTO_TCP if asked.port else 0
         found["out"] = Packet(target.ip, source.ip, bridge, protocol, asked.port)
         found["back"] = Packet(source.ip, target.ip, survey.UPLINK, protocol)
+    found |= {f"to {end.id}": Packet(end.ip) for end in asked.ends if _is_here(cluster, end)}
+    for server in asked.upstream[:1]:
+        found["relay"] = Packet(server, protocol=socket.IPPROTO_UDP, port=53)
     return {key: packet._replace(mark=asked.marks.get(key, 0)) for key, packet in found.items()}
 
 
@@ -379,6 +406,8 @@ def decode(body: bytes) -> Question:
         asked = msgspec.json.decode(body, type=Question)
         for end in asked.ends:
             ip_address(end.ip or "::")
+        for address in (*(each for each, _ in asked.translated), *asked.upstream):
+            ip_address(address)
     except ValueError:  # includes msgspec's decoding errors
         raise BadRequest("the question is not understood", "upgrade meshd there") from None
     return asked

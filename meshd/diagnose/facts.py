@@ -4,13 +4,14 @@ Hosts exchange these types as JSON. Every field that was added after the first r
 host of an earlier version simply contributes less evidence.
 """
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from ipaddress import ip_address, ip_network
 from typing import Annotated, Literal
 
 import msgspec
 
-State = Literal["ok", "wrong", "unknown", "out"]  # "out": a backend that gets no new connections
+# "out": a backend that gets no new connections. "warn": a problem that does not stop the traced packets.
+State = Literal["ok", "wrong", "unknown", "out", "warn"]
 HexId = Annotated[str, msgspec.Meta(pattern=r"^([0-9a-f]{32})?$")]
 
 Answer = Literal["", "answered", "refused", "silent", "unreachable"]
@@ -99,6 +100,7 @@ class Seen(msgspec.Struct, frozen=True):
     marks: dict[str, int] = {}
     to_mac: str = ""
     unresolved: tuple[str, ...] = ()
+    headers: dict[str, tuple[str, str, int]] = {}
 
 
 class Qdisc(msgspec.Struct, frozen=True):
@@ -122,9 +124,11 @@ class Device(msgspec.Struct, frozen=True):
     port_state: str = ""  # "forwarding", "disabled" and so on, if it is a bridge port
     addresses: tuple[str, ...] = ()  # with their prefix lengths
     root_qdisc: str = ""
+    filters: bool = False  # it has a clsact or ingress qdisc, whose tc filters can divert packets
     dropping: tuple[Qdisc, ...] = ()
     forwarding: bool = True  # net.ipv4.conf.NAME.forwarding
     arp_ignore: int = 0  # net.ipv4.conf.NAME.arp_ignore
+    hop_limit: int = 0  # net.ipv6.conf.NAME.hop_limit
     ipv6: bool = True  # the opposite of net.ipv6.conf.NAME.disable_ipv6
 
 
@@ -144,6 +148,7 @@ class Route(msgspec.Struct, frozen=True):
     subnet_device: str = ""
     neighbour: str = ""  # the next hop's entry: "learned", "permanent", "failed", or "" if there is none
     neighbour_mac: str = ""
+    mtu: int = 0  # the route's own MTU, if it sets one
 
 
 class Survey(msgspec.Struct, frozen=True):
@@ -153,13 +158,14 @@ class Survey(msgspec.Struct, frozen=True):
     # "port ID" (the veth's host end) and "interface ID". A container has "interface".
     devices: dict[str, Device] = {}
     # Routes by kind of traffic. A host has "tunnel" and "control" to the other host, and "out" and "back" for
-    # forwarded packets. A container has "out".
+    # forwarded packets, "to ID" for its own packets to a local end, and "relay" for DNS queries.
+    # A container has "out".
     routes: dict[str, Route] = {}
     counters: dict[str, int] = {}  # the kernel's error counters that rose during the probes, by nstat's names
     legacy: tuple[Rule, ...] = ()  # iptables-legacy rules that dropped packets meanwhile, busiest first
     settings: dict[str, int] = {}  # sysctls, by name
     enable_forwarding: str = ""  # the command that turns IP forwarding on, if it is off
-    listeners: tuple[str, ...] | None = None  # in a container only: the addresses that listen on the TCP port
+    listeners: tuple[str, ...] | None = None  # in a container only: the addresses that listen on the port
     seen: dict[str, Seen] = {}  # in a container only: what happened to the flows "out", "in" and "arp"
 
 
@@ -182,6 +188,8 @@ class Silence(msgspec.Struct, frozen=True):
 
     why: str
     remedy: str = ""
+    host_runs: bool = False  # the host's kernel answers, so only its daemon is at fault
+    timed_out: bool = False  # a connection to the daemon's port got no answer at all
 
 
 class Reply(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -190,6 +198,8 @@ class Reply(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     ``full`` says whether a packet as large as the interface's MTU was also answered. It is null if that test
     was inconclusive. ``lost`` of ``sent`` pings in a series went unanswered. If the probe was silent,
     ``other`` says whether the other kind of probe (a ping instead of TCP, or the reverse) was answered.
+    For a service, ``sent`` and ``lost`` count connections. The probes use the endpoint's address; if the
+    container's routes choose another source address, and that gets no answer, ``bad_source`` has it.
     """
 
     answer: Literal["answered", "refused", "silent", "unreachable"]
@@ -197,6 +207,7 @@ class Reply(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     sent: Annotated[int, msgspec.Meta(ge=0)] = 0
     lost: Annotated[int, msgspec.Meta(ge=0)] = 0
     other: bool = False
+    bad_source: Annotated[str, msgspec.Meta(pattern=r"^[0-9a-f.:]{0,45}$")] = ""
 
     @property
     def lossy(self) -> bool:
@@ -206,7 +217,7 @@ class Reply(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     @property
     def well(self) -> bool:
         """Whether the probes succeeded."""
-        return self.answer == "answered" and self.full is not False and not self.lossy
+        return self.answer == "answered" and self.full is not False and not (self.lossy or self.bad_source)
 
 
 class Underlay(msgspec.Struct, frozen=True):
@@ -225,7 +236,7 @@ class Path(msgspec.Struct, frozen=True):
     network: str  # the network's name
     mtu: int  # the MTU of the containers' interfaces
     overhead: int  # bytes that the tunnel adds; 0 without a tunnel
-    port: int = 0  # TCP port, or 0 for a ping
+    port: int = 0  # TCP or UDP port, or 0 for a ping
     barred: tuple[str, str] | None = None  # reason and remedy, if network isolation forbids the path
     facts: Mapping[str, Facts | Silence] = {}  # by host id
     reply: Reply | None = None  # None if the source's namespace could not be entered
@@ -238,6 +249,12 @@ class Path(msgspec.Struct, frozen=True):
     underlays: Mapping[str, Underlay] = {}  # by host id
     relayed: frozenset[str] = frozenset()  # the hosts that could be queried only through a third host
     inside: Mapping[str, Survey] = {}  # surveys of the containers that meshctl could enter, by endpoint id
+    udp: bool = False
+    # The addresses and ports to which the source's host redirects the probes: backends, or its name server.
+    translated: tuple[tuple[str, int], ...] = ()
+    upstream: tuple[
+        str, ...
+    ] = ()  # the resolvers to which that host relays the probes, if they are DNS queries
 
     def of(self, end: End) -> Facts:
         """Return the facts from an end's host, or empty facts if it did not answer."""
@@ -260,6 +277,23 @@ class Path(msgspec.Struct, frozen=True):
     def told(self, end: End) -> bool:
         """Whether an end's host has answered."""
         return isinstance(self.facts.get(end.host), Facts)
+
+    @property
+    def service(self) -> str:
+        """The probed port, as a verdict names it."""
+        return f"{'UDP ' * self.udp}port {self.port}"
+
+    def devices(self) -> Iterator[tuple[str, Device]]:
+        """Yield each surveyed device that the path uses, with the name of its host or container."""
+        unused = () if self.tunnelled or not self.routed else ("underlay", "tunnel", "vxlan")
+        for end in {end.host: end for end in (self.source, self.target)}.values():
+            for role, device in self.survey(end).devices.items():
+                if role not in unused and not role.startswith("interface "):
+                    yield end.host_name, device
+        for end in (self.source, self.target):
+            inside = self.inside.get(end.id, Survey()).devices.get("interface")
+            if interface := inside or self.survey(end).devices.get(f"interface {end.id}"):
+                yield end.name, interface
 
     @property
     def tunnelled(self) -> bool:

@@ -22,7 +22,8 @@ from meshd.kernel.netlink import iproute
 from meshd.kernel.netlink.own_events import OwnEvents
 from meshd.model import text_ip
 
-WATCH_S = 0.9  # how long packets are watched; meshctl sends a probe every 0.1 s meanwhile
+# How long packets are watched. meshctl sends a probe every 0.1 s, but ARP is repeated only every second.
+WATCH_S = 1.1
 # The nftables table's name differs from the daemon's, because an endpoint can be in the host's namespace.
 TABLE = "meshctl"
 
@@ -32,8 +33,9 @@ class Inquiry(msgspec.Struct, frozen=True):
 
     address: str  # the container's own address
     peer: str
-    port: int  # TCP port, or 0 for pings
+    port: int  # TCP or UDP port, or 0 for pings
     serves: bool  # the container is the target of the trace, not its source
+    udp: bool = False
 
 
 def examine(asked: Inquiry) -> Survey:
@@ -43,8 +45,8 @@ def examine(asked: Inquiry) -> Survey:
         indexes = [each["index"] for each in ip.get_addr(address=asked.address)]
     device = routing.name_of(indexes[0]) if indexes else ""
     flows = {
-        "out": packetwatch.bare(own, peer, asked.port, answer=asked.serves),
-        "in": packetwatch.bare(peer, own, asked.port, answer=not asked.serves),
+        "out": packetwatch.bare(own, peer, asked.port, answer=asked.serves, udp=asked.udp),
+        "in": packetwatch.bare(peer, own, asked.port, answer=not asked.serves, udp=asked.udp),
         "arp": packetwatch.resolution(own) + packetwatch.resolution(peer),
     }
     before, echoes = survey.read_counters(), OwnEvents()
@@ -56,16 +58,17 @@ def examine(asked: Inquiry) -> Survey:
             time.sleep(WATCH_S)
         finally:
             seen = {flow: from_sight(sight) for flow, sight in watch.end("").items()}
+    protocol = socket.IPPROTO_UDP if asked.udp else socket.IPPROTO_TCP
     packet = routing.Packet(
         asked.peer,
         asked.address if device else "",
-        protocol=socket.IPPROTO_TCP if asked.port else 0,
+        protocol=protocol if asked.port else 0,
         port=0 if asked.serves else asked.port,
         mark=seen.get("out", Seen()).marks.get("leaves", 0),
     )
     found = survey.survey({"interface": device}, {"out": packet}, before)
     return msgspec.structs.replace(
-        found, seen=seen, listeners=_listeners(asked.port) if asked.serves else None
+        found, seen=seen, listeners=_listeners(protocol, asked.port) if asked.serves else None
     )
 
 
@@ -76,8 +79,8 @@ def from_sight(sight: packetwatch.FlowTrace) -> Seen:
     return msgspec.convert(fields | rules, Seen)
 
 
-def _listeners(port: int) -> tuple[str, ...]:
-    found = [each for each in sockets.listeners() if (each.protocol, each.port) == (socket.IPPROTO_TCP, port)]
+def _listeners(protocol: int, port: int) -> tuple[str, ...]:
+    found = [each for each in sockets.listeners() if (each.protocol, each.port) == (protocol, port)]
     every: dict[tuple[int, ...], str] = {(4,): "0.0.0.0", (6,): "::"}
     return tuple(text_ip(each.address) if each.address else every.get(each.families, "*") for each in found)
 

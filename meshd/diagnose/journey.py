@@ -21,6 +21,7 @@ from meshd.diagnose.facts import Device, End, Path, Route, Seen, Step, Survey, U
 LOST = "last seen"
 """The name of a step that locates the loss without naming its cause."""
 
+DNS_PORT = 53
 NOT_OUTPUT, NOT_INPUT = ("INPUT", "FORWARD", "PREROUTING"), ("OUTPUT", "FORWARD", "POSTROUTING")
 UNDERLAY = "its interface to the other hosts"
 SOURCE_NAT = ("snat", "masquerade")
@@ -48,6 +49,11 @@ def follow_outside(path: Path) -> Iterator[Step]:
     return first(itertools.chain(there.to_outside(), back.from_outside()))
 
 
+def follow_translated(path: Path) -> Iterator[Step]:
+    """Follow probes that the source's host redirects (``Path.translated``), up to the first fault."""
+    return first(_Journey(path, path.source, path.target, "out").to_translated())
+
+
 def follow_gossip(path: Path, sender: End, receiver: End, direction: str) -> Iterator[Step]:
     """Follow the gossip datagrams from one host to the other, up to the first fault."""
     traffic = Traffic.udp(path.gossip_port)
@@ -63,16 +69,39 @@ def cut_off(path: Path, end: End, other: End) -> Iterator[Step]:
     traffic = Traffic.of("from", address)
     yield from causes.dropped(host, path.seen(end, "control_in"), what, traffic)
     traffic = Traffic.of("to", address)
-    yield from causes.dropped(host, path.seen(end, "control_out"), what, traffic)
+    sent = path.seen(end, "control_out")
+    yield from causes.dropped(host, sent, what, traffic)
+    yield from causes.source_nat(host, sent, what)
+    yield from causes.changed(host, sent, what, traffic)
+    yield from causes.rewritten(host, sent, what)
+    if "sent" in sent.stages and "leaves" not in sent.stages:
+        yield from causes.legacy(host, path.survey(end), what, traffic, *NOT_OUTPUT)
+    answers = path.seen(end, "control_in")
+    if answers.stages and "taken" not in answers.stages:
+        yield from causes.reverse_path(host, path.survey(end), answers, what)
+        yield from causes.legacy(host, path.survey(end), what, Traffic.of("from", address), *NOT_INPUT)
     yield from journey.underlay_faults("control", what)
+
+
+def port_options(path: Path) -> tuple[object, ...]:
+    """Return the options of `meshctl trace` that select the path's port."""
+    return ("--port", path.port, *["--udp"] * path.udp) if path.port else ()
 
 
 def trace_there(path: Path, end: End) -> str:
     """Say how to trace the same path on ``end``'s host, where meshctl can enter that container."""
     # Only an address selects IPv6, and only an id is unique among replicas and networks.
     to = path.target.ip if ":" in path.target.ip else path.target.id[:12] or path.target.ip
-    port = ("--port", path.port) if path.port else ()
+    port = port_options(path)
     return f"as root on {end.host_name}: {shell.meshctl('trace', path.source.id[:12], to, *port)}"
+
+
+def look_inside(path: Path, end: End, detail: str) -> Step:
+    """Report a fault in a container that could not be entered, or whose survey shows nothing."""
+    remedy = f"look at the firewall, routes and neighbour entries in {end.name}"
+    if end.id not in path.inside:
+        remedy += f"; this command inspects them, {trace_there(path, end)}"
+    return Step("container", "wrong", detail, end.host_name, remedy)
 
 
 class _Journey:
@@ -81,9 +110,8 @@ class _Journey:
     def __init__(self, path: Path, sender: End, receiver: End, direction: str) -> None:
         self.path, self.sender, self.receiver, self.direction = path, sender, receiver, direction
         self.what = f"packets from {sender.name} to {receiver.name}"
-        self.traffic = (
-            Traffic.between(sender.ip, receiver.ip) if sender.host else Traffic.of("from", sender.ip)
-        )
+        addresses = sender.ip, receiver.ip, *(address for address, _ in path.translated)
+        self.traffic = Traffic.between(*addresses) if sender.host else Traffic.of("from", sender.ip)
         self.near, self.far = Place(sender.host_name), Place(receiver.host_name)
         self.here, self.there = path.survey(sender), path.survey(receiver)
         self.left, self.came = (path.seen(end, f"{direction}_bare") for end in (sender, receiver))
@@ -103,7 +131,29 @@ class _Journey:
                 if "port_in" not in self.came.stages:
                     yield from self._out_of_tunnel()
                 yield from self._through_bridge(self.receiver, self.came)
+        elif not path.routed and path.reply is not None and self.direction == "out":
+            yield from self._onto_lan()
         yield from self._into_container()
+
+    def _onto_lan(self) -> Iterator[Step]:
+        """Say how far probes on a macvlan or ipvlan network were seen, since they bypass the host's hooks."""
+        path, sender, receiver = self.path, self.sender, self.receiver
+        inside = path.inside.get(sender.id)
+        yield from causes.dropped(self.far, self.came, self.what, self.traffic)  # at the NIC's ingress hook
+        if inside is None or receiver.id in path.inside or inside.seen.get("in", Seen()).stages:
+            return
+        route = inside.routes.get("out")
+        unresolved = route is not None and route.neighbour == "failed"
+        if not unresolved and "leaves" not in inside.seen.get("out", Seen()).stages:
+            return
+        detail = f"{self.what} leave {sender.name} for the LAN, and no answer comes back"
+        if unresolved:
+            detail = f"{sender.name} gets no answer to {Traffic.resolution(sender.ip).label} on the LAN"
+        remedy = (
+            "check that the switch or hypervisor accepts further MACs on both hosts' ports, and the VLAN; "
+            f"to inspect {receiver.name}, {trace_there(path, receiver)}"
+        )
+        yield _lost(self.near, detail, remedy)
 
     # --- containers -----------------------------------------------------------------------------------------
     def _out_of_container(self) -> Iterator[Step]:
@@ -122,7 +172,7 @@ class _Journey:
                     f"not to {self.receiver.name}'s {next_hop}: "
                     "it has a wrong neighbour (ARP) entry or a wrong route"
                 )
-                yield self._look_inside(sender, detail)
+                yield look_inside(self.path, sender, detail)
             return
         arp = self.path.seen(sender, f"{self.direction}_arp")
         resolution = Traffic.resolution(sender.ip)
@@ -138,7 +188,7 @@ class _Journey:
         """Whether the sending container had a reason to send probes or answers."""
         if self.direction == "out":
             return self.path.reply is not None
-        return "port_out" in self.path.seen(self.sender, "out_bare").stages
+        return not self.path.udp and "port_out" in self.path.seen(self.sender, "out_bare").stages
 
     @property
     def _on_link(self) -> bool:
@@ -161,6 +211,7 @@ class _Journey:
         if "port_in" in self.left.stages and self.left.to_mac == self._next_hop_mac():
             return
         yield from causes.changed(place, out, what, self.traffic, *SOURCE_NAT)
+        yield from causes.rewritten(place, out, what, source=True)
         yield from causes.ipsec(place, inside, what, "Out")
         yield from causes.arp_off(place, device if path.routed else None)
         yield from causes.traffic_control(place, [device], what)
@@ -204,7 +255,7 @@ class _Journey:
                 f"{place} does not send to {self.receiver.ip} directly, but asks in vain for the MAC of "
                 f"{asked[0]}: it has a wrong route via that address"
             )
-            yield self._look_inside(self.sender, detail)
+            yield look_inside(self.path, self.sender, detail)
         elif hop == path.gateway:
             everywhere = self.here.settings.get("net.ipv4.conf.all.arp_ignore", 0)
             yield from causes.ignores_arp(self.near, self.here.devices.get("bridge"), everywhere)
@@ -213,7 +264,8 @@ class _Journey:
             )
         elif self.sender.host == self.receiver.host:
             yield from self._unresolved_neighbour()
-        yield _lost(place, f"{place} gets no answer to {Traffic.resolution(hop).label} for {hop}")
+        remedy = look_inside(path, self.sender, "").remedy if self.sender.id not in path.inside else ""
+        yield _lost(place, f"{place} gets no answer to {Traffic.resolution(hop).label} for {hop}", remedy)
 
     def _unresolved_neighbour(self) -> Iterator[Step]:
         """Explain why a container on the sender's own bridge does not answer ARP."""
@@ -231,10 +283,8 @@ class _Journey:
         """Describe a container that sends nothing, as closely as its host can tell."""
         path, sender, name = self.path, self.sender, self.sender.name
         device = self.here.devices.get(f"interface {sender.id}", Device(""))
-        if port.xdp or device.xdp:
-            yield _lost(
-                self.near, f"{self.what} disappear at {port.name}, whose veth pair has an XDP program"
-            )
+        if port.xdp or device.xdp or port.filters:
+            yield _lost(self.near, f"{self.what} or their answers disappear at {port.name}")
         if self.direction == "out":
             yield _lost(
                 self.near, f"{self.what} do not leave {name}", f"look at the routes and firewall in {name}"
@@ -242,7 +292,7 @@ class _Journey:
         if device.root_qdisc not in ("", "noqueue") and sender.id not in path.inside:
             suspect = f"its {device.name} has the tc qdisc {device.root_qdisc}, which may drop packets"
         elif path.reply is not None and path.reply.full is False:
-            suspect = f"it answers small pings, so a firewall in {name} drops large packets"
+            suspect = f"it answers small pings, so a firewall or tc filter in {name} drops large packets"
         elif path.reply is not None and path.reply.answer == "refused":
             suspect = f"a firewall rule in {name} rejects port {path.port}"
         elif path.reply is not None and path.reply.other and path.port:
@@ -261,17 +311,12 @@ class _Journey:
                 f"so a firewall rule or a route in {name} singles out {self.receiver.ip}"
             )
         else:
-            suspect = f"a firewall in {name} drops them or their answers, or {name} has no route back"
+            suspect = (
+                f"a firewall, tc filter or IPsec policy in {name} drops them or their answers, "
+                f"or {name} has no route back"
+            )
         detail = f"packets from {self.receiver.name} reach {name}, but {name} sends no answer: {suspect}"
-        yield self._look_inside(sender, detail)
-
-    def _look_inside(self, end: End, detail: str) -> Step:
-        """Report a fault in a container that could not be entered, or whose survey shows nothing."""
-        path = self.path
-        remedy = f"look at the firewall, routes and neighbour entries in {end.name}"
-        if end.id not in path.inside:
-            remedy += f"; this command inspects them, {trace_there(path, end)}"
-        return Step("container", "wrong", detail, end.host_name, remedy)
+        yield look_inside(self.path, sender, detail)
 
     def _into_container(self) -> Iterator[Step]:
         path, receiver, what = self.path, self.receiver, self.what
@@ -286,13 +331,18 @@ class _Journey:
         traffic = self.traffic
         yield from causes.dropped(place, seen, what, traffic)
         # If the source is on another host, only the survey inside the container has seen the answers.
-        if answered or (path.reply is None and "leaves" in inside.seen.get("out", Seen()).stages):
+        answered |= path.reply is None and "leaves" in inside.seen.get("out", Seen()).stages
+        # A refusal may be a firewall's, or come from the port to which a NAT rule leads.
+        if answered and (path.reply or path.of(receiver)).answer != "refused":
             return
         yield from causes.changed(place, seen, what, traffic)
+        yield from causes.rewritten(place, seen, what)
         if "arrives" in seen.stages and "taken" not in seen.stages:
             if "TcpExtIPReversePathFilter" in inside.counters:
                 yield from causes.no_route(place, inside.routes.get("out"))
                 yield from causes.misrouted(place, inside.routes.get("out"))
+            elif (back := inside.routes.get("out")) is not None and back.kind == "local":
+                yield from causes.misrouted(place, back)  # the kernel drops packets from its own addresses
             yield from causes.reverse_path(place, inside, seen, what)
             yield from causes.legacy(place, inside, what, traffic, *NOT_INPUT)
         if "port_out" in self.came.stages and "arrives" not in seen.stages:
@@ -300,11 +350,8 @@ class _Journey:
         yield from causes.ipsec(place, inside, what, "In")
         if self.direction == "back":
             return
-        ignore = "net.ipv6.icmp.echo_ignore_all" if ":" in receiver.ip else "net.ipv4.icmp_echo_ignore_all"
-        if not path.port and inside.settings.get(ignore):
-            yield place.fault(
-                "setting", f"{place} ignores pings: {ignore} is 1", "sysctl", "-w", f"{ignore}=0"
-            )
+        if not path.port:
+            yield from causes.ignores_pings(place, inside, receiver.ip)
         if path.port and "TcpExtListenOverflows" in inside.counters:
             detail = f"the service on port {path.port} of {place} accepts no connections: its backlog is full"
             yield place.fault("port", detail, hint="restart the service")
@@ -321,6 +368,8 @@ class _Journey:
         if "arrives" in seen.stages:  # br_netfilter shows bridged packets to the IP firewall
             yield from causes.legacy(place, survey, self.what, self.traffic, "INPUT", "OUTPUT")
             yield from causes.conntrack(place, survey)
+            if "routed" not in seen.stages:  # the host routes the traffic of a service's backends
+                yield from _not_forwarding(place, survey, survey.devices.get("bridge"), end, self.what)
         yield _lost(place, f"{self.what} enter the bridge on {place} and do not leave it")
 
     # --- between hosts --------------------------------------------------------------------------------------
@@ -349,6 +398,7 @@ class _Journey:
         yield from causes.dropped(near, left, what, traffic)
         if not came.stages or "port_in" in self.left.stages - self.came.stages:
             yield from causes.changed(near, left, what, traffic)
+            yield from causes.rewritten(near, left, what)
         if "sent" in left.stages and "leaves" not in left.stages:
             yield from causes.legacy(near, self.here, port, traffic, *NOT_OUTPUT)
             yield from causes.conntrack(near, self.here)
@@ -357,8 +407,14 @@ class _Journey:
             yield _lost(
                 near, f"{port} disappears in the output path of {near}, where no nftables rule drops it"
             )
+        if "taken" not in came.stages:
+            yield from causes.source_nat(near, left, what)
+        if causes.OWN_TABLE.search(came.dropped):
+            yield from self._strange_source(left, came, traffic)
         yield from causes.dropped(far, came, what, traffic)
         yield from causes.changed(far, came, what, traffic)
+        if "port_in" not in self.came.stages and not flow.startswith("gossip"):
+            yield from causes.rewritten(far, came, what)
         if "taken" in came.stages:
             yield Step(port, "ok", f"{port} from {near} to {far} passes", far.host)
         elif came.stages:
@@ -381,16 +437,27 @@ class _Journey:
             detail = f"{what} enter the WireGuard tunnel on {near} and do not come out of it on {far}"
             yield _lost(near, detail, "on both hosts, check the tunnel's peers and handshakes: wg show")
 
+    def _strange_source(self, left: Seen, came: Seen, traffic: Traffic) -> Iterator[Step]:
+        """Report NAT that makes tunnel packets arrive from an address which is not the sending host's."""
+        near, far, port = self.near, self.far, traffic.label
+        if "leaves" not in left.headers or "arrives" not in came.headers:
+            return
+        own, source = left.headers["leaves"][0], came.headers["arrives"][0]
+        if source == own:
+            return
+        detail = (
+            f"{port} from {near} arrives at {far} from {source} instead of {own}, so {far} drops it: "
+            "NAT between the hosts changes the source address"
+        )
+        yield Step("nat", "wrong", detail, "", f"exempt {port} between the hosts from NAT")
+
     def underlay_faults(self, traffic: str, what: str) -> Iterator[Step]:
         """Look on the sending host for the reason why its packets do not reach the other host."""
         path, near = self.path, self.near
         route, control = self.here.routes.get(traffic), self.here.routes.get("control")
         device = self.here.devices.get("underlay")
         yield from causes.link_down(near, device, UNDERLAY)
-        if device is not None and not device.carrier:
-            yield near.fault(
-                "link", f"{near}'s {device.name} has no carrier", hint="check the cable and the switch port"
-            )
+        yield from causes.no_carrier(near, device)
         yield from causes.no_route(near, route)
         if route is None or control is None:
             return
@@ -399,7 +466,9 @@ class _Journey:
         if connected and (route.device, route.gateway) == (control.device, control.gateway):
             yield from causes.traffic_control(near, [device], what)
             return
-        if connected or route.neighbour == "failed" or route.kind == "local" or path.told(self.receiver):
+        # A detour on the usual interface may be intended, and the other host may simply be off.
+        elsewhere = route.kind == "local" or (device is not None and route.device != device.name)
+        if route.neighbour == "failed" or elsewhere or path.told(self.receiver):
             yield from causes.misrouted(near, route)
         if connected:
             yield causes.wrong_route(
@@ -457,9 +526,10 @@ class _Journey:
                 far, self.path.seen(self.receiver, "host_arp"), resolution.label, resolution
             )
         detail = f"{port} from {near} to {far} is lost on the way"
-        if device is not None and device.xdp:
-            detail += f", or dropped by the XDP program on {far}'s {device.name}"
         remedy = f"open {port} in the firewalls between the two hosts, in both directions"
+        if suspects := causes.suspects([(near, self.here.devices.get("underlay")), (far, device)]):
+            detail += f", or dropped or diverted by {' or '.join(suspects)}"
+            remedy = f"check {' and '.join(suspects)}; otherwise {remedy}"
         if self.path.relayed:
             detail += ", and the daemons reach each other only through a third host"
             remedy = f"repair the network between {near} and {far}"
@@ -472,6 +542,27 @@ class _Journey:
         yield from causes.traffic_control(self.near, [self.here.devices.get("vxlan")], what)
         yield from causes.traffic_control(far, [self.there.devices.get("vxlan")], what)
         yield from causes.ipsec(far, self.there, what, "In")
+        path, flow = self.path, f"{self.direction}_container"
+        left, came = path.seen(self.sender, flow), path.seen(self.receiver, flow)
+        if (
+            "leaves" in left.stages
+            and not came.stages
+            and "arrives" in path.seen(self.receiver, self.direction).stages
+        ):
+            large = path.reply is not None and path.reply.full is False
+            detail = (
+                f"{what} leave {self.near} in the tunnel and do not arrive at {far}, "
+                "although small UDP probes do: something between the hosts drops tunnel packets "
+                f"by their {'size' if large else 'content'}"
+            )
+            uplinks = [
+                (self.near, self.here.devices.get("underlay")),
+                (far, self.there.devices.get("underlay")),
+            ]
+            if not causes.suspects(uplinks):
+                yield Step(
+                    "tunnel", "wrong", detail, "", "check the MTU and the firewalls between the two hosts"
+                )
         yield _lost(far, f"{what} enter the tunnel on {self.near} and do not come out of it on {far}")
 
     # --- to and from the outside ----------------------------------------------------------------------------
@@ -490,6 +581,14 @@ class _Journey:
             # meshd drops the packets because they cannot be masqueraded.
             yield from causes.changed(near, seen, what, self.traffic, "notrack")
         yield from causes.dropped(near, seen, what, self.traffic)
+        own = self.path.underlays.get(self.sender.host, Underlay()).address
+        if not self.path.routed and self.receiver.ip == own and self.path.reply is not None:
+            detail = (
+                f"the kernel passes no packets between a macvlan or ipvlan and its parent interface on {near}"
+            )
+            yield _lost(
+                near, detail, "create the network with --host-access, and use the host's address on it"
+            )
         if not seen.stages or not (self.path.routed or seen.stages - {"port_in", "port_out"}):
             return
         if not seen.stages & {"leaves", "taken"}:
@@ -507,6 +606,10 @@ class _Journey:
         if inside.settings.get("net.ipv4.ip_default_ttl") == 1 and ":" not in end.ip:
             detail = f"{self.sender.name} sends packets with a TTL of 1, which expire at its gateway"
             yield Place.of(self.sender).fault("setting", detail, "sysctl", "-w", "net.ipv4.ip_default_ttl=64")
+        if ":" in end.ip and inside.devices.get("interface", Device("")).hop_limit == 1:
+            detail = f"{self.sender.name} sends packets with a hop limit of 1, which expire at its gateway"
+            setting = f"net/ipv6/conf/{inside.devices['interface'].name}/hop_limit=64"
+            yield Place.of(self.sender).fault("setting", detail, "sysctl", "-w", setting)
         yield from causes.legacy(host, survey, what, self.traffic, "OUTPUT")
         yield from causes.conntrack(host, survey)
         yield from causes.ipsec(host, survey, what, "")
@@ -520,16 +623,10 @@ class _Journey:
         if route is None:
             return
         if route.kind == "local":
-            ignore = "net.ipv6.icmp.echo_ignore_all" if ":" in target else "net.ipv4.icmp_echo_ignore_all"
-            if not self.path.port and self.here.settings.get(ignore):
-                yield near.fault(
-                    "setting", f"{near} ignores pings: {ignore} is 1", "sysctl", "-w", f"{ignore}=0"
-                )
+            if not self.path.port:
+                yield from causes.ignores_pings(near, self.here, target)
             return
-        if uplink is not None and not uplink.carrier:
-            yield near.fault(
-                "link", f"{near}'s {uplink.name} has no carrier", hint="check the cable and the switch port"
-            )
+        yield from causes.no_carrier(near, uplink)
         yield from causes.traffic_control(near, [uplink], what)
         yield from causes.misrouted(near, route)
         if route.neighbour == "failed":
@@ -538,15 +635,86 @@ class _Journey:
                        "check the address, and start or connect that machine")  # fmt: skip
         if self.path.reply is not None and self.path.reply.answer == "refused":
             return
-        way = f"via {route.gateway} on {route.device}" if route.gateway else f"by {route.device}"
-        if route.rule:
-            way += f" (table {route.table}, which ip rule {route.rule} selects)"
+        way = causes.way(route)
         if route.neighbour == "permanent":
             way += (
                 f" to {route.neighbour_mac}, the MAC in a permanent neighbour (ARP) entry that may be wrong"
             )
+        if "leaves" in self.left.headers:
+            way += f" from the address {self.left.headers['leaves'][0]}"
+        if self.left.changed:
+            way += f" ({self.left.changed})"
         detail = f"{what} leave {near} {way}, and no answer comes back"
         yield _lost(near, detail, f"look beyond {near}, starting there with: {shell.command('ping', target)}")
+
+    def to_translated(self) -> Iterator[Step]:
+        """Look for the fault in the source container and on its host, which redirects the probes."""
+        path, host, what, traffic, seen = self.path, self.near, self.what, self.traffic, self.left
+        place, inside = Place.of(self.sender), path.inside.get(self.sender.id, Survey())
+        out, device = inside.seen.get("out", Seen()), inside.devices.get("interface")
+        answers = f"the answers from {self.receiver.name} to {self.sender.name}"
+        yield from causes.no_route(
+            place, inside.routes.get("out"), path.gateway, device.name if device else ""
+        )
+        yield from causes.dropped(place, out, f"its own packets to {self.receiver.name}", traffic)
+        if not seen.stages:
+            yield from causes.changed(place, out, what, traffic)
+            yield from causes.rewritten(place, out, what)
+            yield from causes.legacy(place, inside, what, traffic, *NOT_OUTPUT)
+            yield from causes.misrouted(place, inside.routes.get("out"))
+            yield from causes.traffic_control(place, [device], what)
+        yield from causes.changed(host, seen, what, traffic, "notrack")
+        yield from causes.dropped(host, seen, what, traffic)
+        if "arrives" in seen.stages and not seen.stages & {"leaves", "taken"}:
+            if not path.udp:  # the host answers DNS queries itself
+                yield from _not_forwarding(
+                    host, self.here, self.here.devices.get("bridge"), self.sender, what
+                )
+            yield from causes.legacy(host, self.here, what, traffic, "OUTPUT")
+            yield from causes.conntrack(host, self.here)
+        back, came = path.seen(self.sender, "back_bare"), inside.seen.get("in", Seen())
+        yield from causes.dropped(host, back, answers, traffic)
+        yield from causes.dropped(place, came, answers, traffic)
+        if back.stages and "leaves" not in back.stages:
+            yield from causes.legacy(host, self.here, answers, traffic, "INPUT")
+        if came.stages and "taken" not in came.stages:
+            yield from causes.legacy(place, inside, answers, traffic, *NOT_INPUT)
+        if seen.stages and not came.stages:
+            yield from self._to_container(self.sender, self.here.routes.get(f"to {self.sender.id}"))
+        if "taken" in seen.stages:
+            yield from self._relayed()
+
+    def _relayed(self) -> Iterator[Step]:
+        """Follow the DNS queries that the host relays to its own resolvers."""
+        host, survey, what = self.near, self.here, "the queries that meshd relays"
+        left, came = (self.path.seen(self.sender, flow) for flow in ("relay_out", "relay_back"))
+        queries, answers = Traffic.udp(DNS_PORT), Traffic("DNS answers", "udp sport 53", "-p udp --sport 53")
+        if "sent" not in left.stages:
+            yield from causes.no_route(host, survey.routes.get("relay"))
+            return
+        yield from causes.dropped(host, left, what, queries)
+        yield from causes.dropped(host, came, f"the answers to {what}", answers)
+        if "leaves" not in left.stages:
+            yield from causes.legacy(host, survey, what, queries, *NOT_OUTPUT)
+        elif came.stages and "taken" not in came.stages:
+            yield from causes.legacy(host, survey, f"the answers to {what}", answers, *NOT_INPUT)
+        elif not came.stages and "leaves" in left.headers:
+            yield from causes.changed(host, left, what, queries)
+            yield from causes.source_nat(host, left, what)
+            server = left.headers["leaves"][1]
+            detail = (
+                f"{host} relays the queries to the resolver {server}, and no answer comes back: "
+                f"that resolver is down, or the network beyond {host} drops UDP 53"
+            )
+            remedy = (
+                f"repair {server}, or name another resolver in {host}'s /etc/resolv.conf or [dns] upstream"
+            )
+            yield Step("resolver", "wrong", detail, host.host, remedy)
+
+    def _to_container(self, end: End, route: Route | None) -> Iterator[Step]:
+        path = self.path
+        bridge = path.survey(end).devices.get("bridge")
+        return causes.past_bridge(Place(end.host_name), route, bridge, path.subnet, path.network)
 
     def from_outside(self) -> Iterator[Step]:
         """Follow the answers through the host to the container."""
@@ -554,8 +722,7 @@ class _Journey:
         route, out = survey.routes.get("back"), survey.routes.get("out")
         if out is not None and out.kind != "local":
             yield from _not_forwarding(host, survey, survey.devices.get("uplink"), self.receiver, what)
-        yield from causes.no_route(host, route)
-        yield from causes.misrouted(host, route)
+        yield from self._to_container(self.receiver, route)
         yield from causes.dropped(host, seen, what, self.traffic)
         if "arrives" in seen.stages and "leaves" not in seen.stages and self.path.routed:
             yield from self._not_routed(self.receiver, seen)

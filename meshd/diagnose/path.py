@@ -6,6 +6,7 @@ the cause is unknown, where the probes were last seen and what was ruled out.
 """
 
 import itertools
+import re
 from collections.abc import Callable, Iterator
 from ipaddress import ip_address, ip_network
 
@@ -14,10 +15,11 @@ import msgspec
 from meshd import shell
 from meshd.diagnose import causes, journey
 from meshd.diagnose.causes import Place
-from meshd.diagnose.facts import Device, End, Path, Silence, State, Step, Survey, Underlay, Verdict
+from meshd.diagnose.facts import Device, End, Path, Seen, Silence, State, Step, Survey, Underlay, Verdict
 from meshd.plan.tunnel import ENABLE_IPV6
 
 AWAY = ("left", "forgotten")
+ACCEPTS = "nft accepts "  # how a row begins that is about accept rules in another firewall's chain
 LOSS_MIN = 2  # a single lost probe may be chance
 RULED_OUT = {
     "interface": "the containers' interfaces",
@@ -35,24 +37,33 @@ def judge(path: Path) -> Verdict:
         return _verdict([*_ends(path), Step("rules", "wrong", what, remedy=remedy)], "")
     steps = [*_ends(path), *_membership(path)]
     if path.reply is not None and path.reply.well:
-        steps += [*_silent_daemons(path, "unknown"), *_reply(path, [])]
+        steps += [*_silent_daemons(path, "unknown"), *_reply(path, []), *_shaping(path)]
     else:
         checks: tuple[Callable[[Path], Iterator[Step]], ...] = (
-            _interfaces, _records, _devices, _rows, _sizes, _probes, _service, _loss, _checksums,
+            _interfaces, _source, _records, _devices, _rows, _sizes, _probes, _accepts, _service, _loss,
+            _checksums,
         )  # fmt: skip
         steps += [step for check in checks for step in check(path)]
         steps += _widths(path) if path.reply is None else ()
         steps += _silent_daemons(path, "wrong")
         steps += _reply(path, steps)
-    there = f"{path.target.name}{f' port {path.port}' if path.port else ''}"
+    there = f"{path.target.name}{f' {path.service}' if path.port else ''}"
     proved = path.reply is not None
     fine = f"{path.source.name} reaches {there}" if proved else f"nothing wrong was found up to {there}"
+    if _delivered(path):
+        fine = f"datagrams from {path.source.name} reach {there}, which does not answer them"
     found = _verdict(steps, fine)
     if path.reply is not None and path.reply.lossy:
         return msgspec.structs.replace(
             found, verdict=f"{_lost(path.reply.lost, path.reply.sent)}: {found.verdict}"
         )
     return found
+
+
+def judge_translated(path: Path) -> list[Step]:
+    """Return the faults on the way to an address that the source's host redirects."""
+    steps = [*_interface(path, path.source), *_devices(path), *journey.follow_translated(path)]
+    return [step for step in steps if step.state == "wrong"]
 
 
 def judge_hosts(path: Path, rtt_ms: float | None, *, endpoint: bool) -> Verdict:
@@ -73,7 +84,7 @@ def judge_hosts(path: Path, rtt_ms: float | None, *, endpoint: bool) -> Verdict:
             steps.append(Step(f"UDP {path.vxlan_port}", "unknown", why))
         steps += [*_interface(path, path.target), *_service(path)] if endpoint else []
         steps += _silent_daemons(path, "wrong")
-        steps += _unexplained(steps)
+        steps += _unexplained(path, steps)
     here, there = path.source.host_name, path.target.host_name
     fine = f"{here} and {there} reach each other"
     if endpoint:
@@ -90,7 +101,7 @@ def judge_hosts(path: Path, rtt_ms: float | None, *, endpoint: bool) -> Verdict:
 def _verdict(steps: list[Step], fine: str) -> Verdict:
     wrong = next((step for step in steps if step.state == "wrong"), None)
     if wrong is None:
-        open_ = next((step for step in reversed(steps) if step.remedy), None)
+        open_ = next((step for step in reversed(steps) if step.remedy and step.state != "warn"), None)
         return Verdict(True, fine, open_.remedy if open_ else "", steps)
     return Verdict(False, wrong.detail, wrong.remedy, steps)
 
@@ -155,6 +166,45 @@ def _interface(path: Path, end: End) -> Iterator[Step]:
         yield place.fault_line("interface", what, " && ".join([remove, *_restore(path, end, found.name)]))
     else:
         yield Step("interface", "ok", f"{found.name} is up with {end.ip}", at)
+
+
+def _source(path: Path) -> Iterator[Step]:
+    """Report that the source container's routes choose a source address which does not work."""
+    source, target = path.source, path.target
+    if (
+        path.reply is not None
+        and path.reply.bad_source
+        and (own := path.of(source).interfaces.get(source.id))
+    ):
+        what = (
+            f"{source.name}'s routes choose the source address {path.reply.bad_source} for {target.name}, "
+            f"and only packets from its own address {source.ip} are answered"
+        )
+        way = (target.ip, "dev", own.name, "src", source.ip)
+        yield Place.of(source).fault("route", what, "ip", "route", "replace", *way)
+
+
+def _shaping(path: Path) -> Iterator[Step]:
+    """Point out the qdiscs that can make a working path slow."""
+    for owner, device in path.devices():
+        if device.root_qdisc not in causes.PLAIN_QDISCS:
+            what = (
+                f"the tc qdisc {device.root_qdisc} on {owner}'s {device.name} may limit or delay the traffic"
+            )
+            show = shell.command("tc", "-s", "qdisc", "show", "dev", device.name)
+            yield Step("tc", "warn", what, remedy=f"if the path is slow, look at it on {owner}: {show}")
+
+
+def _delivered(path: Path) -> bool:
+    """Return whether unanswered UDP probes reached the target's socket or, if that is unseen, its port."""
+    if not path.udp or path.reply is None or path.reply.answer != "silent" or not path.reply.other:
+        return False
+    if path.reply.full is False or path.reply.lossy or path.seen(path.target, "back_bare").stages:
+        return False
+    if (inside := path.inside.get(path.target.id)) is not None:
+        answers = inside.seen.get("out", Seen()).stages
+        return "taken" in inside.seen.get("in", Seen()).stages and bool(inside.listeners) and not answers
+    return "port_out" in path.seen(path.target, "out_bare").stages
 
 
 def _narrow_prefix(path: Path, end: End, device: Device) -> str:
@@ -238,15 +288,28 @@ def _records(path: Path) -> Iterator[Step]:
 def _rows(path: Path) -> Iterator[Step]:
     hosts = {end.host: end for end in (path.source, path.target) if end.host}
     for end in hosts.values():
-        rows, at = path.of(end).rows, end.host_name
+        rows, at = [row for row in path.of(end).rows if not row.startswith(ACCEPTS)], end.host_name
         if rows:
             more = f" and {len(rows) - 1} more" if len(rows) > 1 else ""
             remedy = f"find out who changes it, on {at}: meshctl diff; journalctl -u meshd"
             yield Step(
                 "kernel", "wrong", f"{at}'s kernel is not as it should be: {rows[0]}{more}", at, remedy
             )
-        elif path.told(end):
+        elif path.told(end) and not path.of(end).rows:
             yield Step("kernel", "ok", "devices, rows and firewall are as they should be", at)
+
+
+def _accepts(path: Path) -> Iterator[Step]:
+    """Report a foreign chain that lacks meshd's accept rules, if the probes disappeared on its host."""
+    other_family = r"chain ip(tables-legacy)? " if ":" in path.source.ip else r"chain ip6"
+    for end in (path.source, path.target):
+        came = [path.seen(end, flow).stages for flow in ("out_bare", "back_bare")]
+        stopped = path.reply is None or any("routed" in each and "leaves" not in each for each in came)
+        for row in path.of(end).rows if stopped else ():
+            if row.startswith(ACCEPTS) and not re.search(other_family, row):
+                what = f"{end.host_name}'s kernel is not as it should be: {row}"
+                yield Step("kernel", "wrong", what, end.host_name, f"on {end.host_name}: meshctl diff")
+                return
 
 
 def _probes(path: Path) -> Iterator[Step]:
@@ -293,9 +356,11 @@ def _loss(path: Path) -> Iterator[Step]:
     for end in ends:
         devices = path.survey(end).devices.items()
         used = [device for role, device in devices if path.tunnelled or role.startswith("port ")]
-        yield from causes.traffic_control(Place(end.host_name), used, "packets")
+        yield from causes.traffic_control(Place(end.host_name), used, "packets", partial=True)
         if end.id in path.inside:
-            yield from causes.traffic_control(Place.of(end), path.inside[end.id].devices.values(), "packets")
+            yield from causes.traffic_control(
+                Place.of(end), path.inside[end.id].devices.values(), "packets", partial=True
+            )
     yield from between
 
 
@@ -323,6 +388,8 @@ def _widths(path: Path) -> Iterator[Step]:
     for end in (path.source, path.target):
         underlay = path.survey(end).devices.get("underlay")
         yield from causes.wrong_mtu(Place(end.host_name), underlay, needed, path.network)
+        route = path.survey(end).routes.get("tunnel")
+        yield from causes.wrong_route_mtu(Place(end.host_name), route, needed, path.network)
     for end, other in ((path.source, path.target), (path.target, path.source)):
         carried = path.of(end).carried
         if not carried:
@@ -370,15 +437,28 @@ def _service(path: Path) -> Iterator[Step]:
     end, reply = path.target, path.reply
     answer = path.of(end).answer if reply is None else reply.answer
     listeners = path.inside.get(end.id, Survey()).listeners
-    if path.port and answer == "refused" and not end.id:
+    reached = (
+        path.seen(end, "out_bare").stages & {"port_out"} or f"port {end.id}" not in path.survey(end).devices
+    )
+    everywhere = {end.ip, "*", "::" if ":" in end.ip else "0.0.0.0"}
+    listens = everywhere.intersection(listeners or ()) or path.of(end).answer == "answered"
+    if path.port and answer == "refused" and end.id and reply is not None and not reached:
+        return  # something on the way has refused
+    if path.port and answer == "refused" and end.id and listens:
         what = (
-            f"{end.ip} refuses connections to port {path.port}: no service listens there, "
+            f"a service listens on {path.service} of {end.name}, but a firewall or NAT rule in {end.name} "
+            f"rejects {path.source.name}"
+        )
+        yield journey.look_inside(path, end, what)
+    elif path.port and answer == "refused" and not end.id:
+        what = (
+            f"{end.ip} refuses connections to {path.service}: no service listens there, "
             "a firewall rejects them, or a NAT rule forwards them to a closed port"
         )
         remedy = f"on the machine with the address {end.ip}, check the listeners and rules: "
         yield Step("port", "wrong", what, remedy=remedy + "ss -ltn; nft list ruleset")
     elif path.port and answer == "refused":
-        what = f"nothing listens on port {path.port} of {end.name}"
+        what = f"nothing listens on {path.service} of {end.name}"
         remedy = f"start the service in {end.name}, on {end.ip} or on all addresses, and not on 127.0.0.1"
         if listeners:
             what += f" at {end.ip}: the service listens only on {', '.join(listeners)}"
@@ -394,7 +474,14 @@ def _service(path: Path) -> Iterator[Step]:
         remedy = (
             f"look at the firewall and routes in {end.name}, and at {end.host_name}'s output and input chains"
         )
-        yield Step("answer", "wrong", f"{end.name} does not answer its own host", end.host_name, remedy)
+        survey = path.survey(end)
+        route, bridge = survey.routes.get(f"to {end.id}"), survey.devices.get("bridge")
+        yield from causes.past_bridge(Place(end.host_name), route, bridge, path.subnet, path.network)
+        what = f"{end.name} does not answer its own host"
+        if path.port and answer == "silent":
+            what += f": a firewall in {end.name} or on {end.host_name} drops {path.service}"
+            what += ", or its backlog is full"
+        yield Step("answer", "wrong", what, end.host_name, remedy)
     elif path.of(end).answer == "answered":
         yield Step("answer", "ok", f"{end.name} answers its own host", end.host_name)
 
@@ -411,21 +498,46 @@ def _silent_daemons(path: Path, state: State) -> Iterator[Step]:
             continue
         if state == "wrong" and other.host:
             yield from journey.first(journey.cut_off(path, other, end))
-        yield Step("daemon", state, found.why, end.host_name, found.remedy)
+        why, remedy = found.why, found.remedy
+        route = path.survey(other).routes.get("control")
+        if state != "wrong" and path.tunnelled and found.timed_out:
+            port, hosts = path.gossip_port, f"{other.host_name} and {end.host_name}"
+            why = f"{end.host_name} runs, but TCP port {port} is blocked between {hosts}"
+        elif route is not None and route.neighbour == "failed" and not route.gateway:
+            why += (
+                f"; {other.host_name} cannot even resolve its MAC, so it is off, its link is down, "
+                "it no longer has that address, or the LAN drops ARP"
+            )
+        elif route is not None and route.kind == "unicast" and not found.host_runs:
+            why += f"; the cause is unknown: {other.host_name} sends the packets {causes.way(route)}"
+        if state == "wrong" and found.host_runs and path.reply is not None:
+            why += (
+                "; traffic does not need the daemon, so the cause is unknown: "
+                f"{end.host_name} may not have learnt of a new endpoint, "
+                "or a device or firewall there has changed"
+            )
+            remedy += "; meshd then repairs its devices (until then, meshctl doctor there lists broken ones)"
+        yield Step("daemon", state, why, end.host_name, remedy)
 
 
 def _reply(path: Path, steps: list[Step]) -> Iterator[Step]:
     """Judge the result of the probes. ``steps`` are the steps so far."""
     reply, source, target = path.reply, path.source, path.target
     if reply is None:
-        yield from _unexplained(steps)
-        command = shell.meshctl(
-            "trace", source.name, target.name, *(("--port", path.port) if path.port else ())
-        )
+        yield from _unexplained(path, steps)
+        command = shell.meshctl("trace", source.name, target.name, *journey.port_options(path))
         how = f"for a proof, as root on {source.host_name}: {command}"
         yield Step("reply", "unknown", "not tried: it takes root on that host", source.host_name, how)
     elif reply.well:
         yield Step("reply", "ok", f"{target.name} answers {source.name}", source.host_name)
+    elif _delivered(path):
+        inspected = target.id in path.inside
+        how = (
+            ""
+            if inspected
+            else f"to check the socket and firewall in {target.name}, {journey.trace_there(path, target)}"
+        )
+        yield Step("reply", "unknown", f"{target.name} sends no answer", source.host_name, how)
     else:
         what = f"{target.name} does not answer {source.name}"
         if reply.lossy:
@@ -433,16 +545,20 @@ def _reply(path: Path, steps: list[Step]) -> Iterator[Step]:
         elif reply.answer == "answered":
             what = f"{target.name} answers small packets, and none of {path.mtu} bytes"
         explained = any(step.state == "wrong" for step in steps)
-        yield Step("reply", "wrong", what, source.host_name) if explained else _unknown("reply", what, steps)
+        yield (
+            Step("reply", "wrong", what, source.host_name)
+            if explained
+            else _unknown(path, "reply", what, steps)
+        )
 
 
-def _unexplained(steps: list[Step]) -> list[Step]:
+def _unexplained(path: Path, steps: list[Step]) -> list[Step]:
     """Return a failed step if probes disappeared and no step has named the cause."""
     lost = any(step.step == journey.LOST for step in steps) and all(step.state != "wrong" for step in steps)
-    return [_unknown("probes", "the probes are lost", steps)] if lost else []
+    return [_unknown(path, "probes", "the probes are lost", steps)] if lost else []
 
 
-def _unknown(name: str, what: str, steps: list[Step]) -> Step:
+def _unknown(path: Path, name: str, what: str, steps: list[Step]) -> Step:
     """Describe a failure of unknown cause: where the probes were last seen, and what is ruled out."""
     lost = next((step for step in steps if step.step == journey.LOST), Step("", "unknown", ""))
     failed = {step.step for step in steps if step.state != "ok"}
@@ -452,6 +568,8 @@ def _unknown(name: str, what: str, steps: list[Step]) -> Step:
         for step in passed
     )
     detail = f"{what}; the cause is unknown" + (f": {lost.detail}" if lost.detail else "")
+    if suspects := causes.suspects(path.devices()):
+        detail += f"; suspected: {', '.join(suspects)}"
     if listed := ", ".join(filter(None, ruled_out)):
         detail += f"; ruled out: {listed}"
     return Step(name, "wrong", detail, lost.host, lost.remedy or "watch the packets with meshctl capture")

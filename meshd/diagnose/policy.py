@@ -22,7 +22,7 @@ async def diagnose(cluster: Cluster, request: TraceRequest) -> Verdict:
     if not any(policy.isolations for policy in cluster.part(Policies).networks.values()):
         return await services.diagnose(cluster, request)
     found = await services.ends(cluster, request.source, request.target)
-    judged = _judge(cluster, found, request.port or found.port)
+    judged = _judge(cluster, found, request.port or found.port, udp=request.udp)
     if judged is None:
         return await services.diagnose(cluster, request)
     if judged.allowed:
@@ -46,9 +46,9 @@ async def diagnose(cluster: Cluster, request: TraceRequest) -> Verdict:
     return Verdict(False, what, remedy, steps)
 
 
-def _judge(cluster: Cluster, found: Ends, port: int) -> Judgement | None:
+def _judge(cluster: Cluster, found: Ends, port: int, *, udp: bool = False) -> Judgement | None:
     """Judge a path within one network, or to the outside. Return None if no policy applies."""
     source, target = (cluster.endpoints.get(bytes.fromhex(end.id)) for end in (found.source, found.target))
     if source is None or not found.target.ip or (target is not None and target.network != source.network):
         return None
-    return judge_trace(cluster, source, target, found.target.ip, port)
+    return judge_trace(cluster, source, target, found.target.ip, port, udp=udp)

@@ -1,4 +1,4 @@
-"""Continues a trace on another member, when the target is a TCP port at that member's address.
+"""Continues a trace on a member, when the target is a TCP port at that member's address.
 
 The source's host sees such a path end at its uplink. If it finds no fault, the member watches the probes
 arrive, and then examines the containers to which it forwards the port.
@@ -43,7 +43,13 @@ async def diagnose(cluster: Cluster, request: TraceRequest) -> Verdict:
     source, address, port, reply = ends.source, ends.target.ip, request.port, request.reply
     failed = next((step for step in verdict.steps if step.state == "wrong"), None)
     answered = reply is not None and reply.answer == "answered"
-    if ends.target.id or not port or answered or (failed is not None and failed.step not in UNEXPLAINED):
+    if (
+        ends.target.id
+        or not port
+        or request.udp
+        or answered
+        or (failed is not None and failed.step not in UNEXPLAINED)
+    ):
         return verdict
     member = _member_at(cluster, address, source)
     if member is None:
@@ -66,7 +72,10 @@ async def diagnose(cluster: Cluster, request: TraceRequest) -> Verdict:
         what = f"{publisher.name} publishes port {port}, but has no backend that is ready"
         faults.append(Step("backends", "wrong", what, remedy=publisher.inspect))
     elif reply is not None:  # without root on the source's host, there are no probes to watch
-        asked = evidence.Question((End(source.name, client), ends.target), "", port=port)
+        containers = publisher.endpoints[: evidence.TRANSLATED_MAX] if publisher is not None else []
+        ips = [trace.end_of(cluster, id_, len(ip_address(client).packed)).ip for id_ in containers]
+        to = tuple((ip, publisher.port) for ip in ips if publisher and ip and (":" in ip) == (":" in client))
+        asked = evidence.Question((End(source.name, client), ends.target), "", port=port, translated=to)
         watch = cluster.entropy(trace.WATCH_ID_BYTES).hex()
         facts = (await trace.ask_all(relay.Hosts(cluster, [host.hex()]), asked, watch))[host.hex()]
     if isinstance(facts, Facts):
@@ -88,7 +97,7 @@ async def diagnose(cluster: Cluster, request: TraceRequest) -> Verdict:
 
 
 def _member_at(cluster: Cluster, address: str, source: End) -> tuple[HostId, str] | None:
-    """Find the other member that has ``address``, and the address from which it sees the source connect."""
+    """Find the member that has ``address``, and the address from which it sees the source connect."""
 
     def addresses(host: HostId) -> list[str]:
         facts, member = cluster.hosts.get(host), cluster.members.get(host)
@@ -99,9 +108,11 @@ def _member_at(cluster: Cluster, address: str, source: End) -> tuple[HostId, str
     own, endpoint = bytes.fromhex(source.host), cluster.endpoints.get(bytes.fromhex(source.id))
     network = cluster.networks.get(endpoint.network) if endpoint is not None else None
     found = [host for host in cluster.members if address in addresses(host)]
-    if network is None or len(found) != 1 or found == [own]:
+    if network is None or len(found) != 1:
         return None
-    masqueraded = network.driver in BRIDGED_DRIVERS
+    if found == [own] and network.driver not in BRIDGED_DRIVERS:
+        return None
+    masqueraded = network.driver in BRIDGED_DRIVERS and found != [own]
     client = addresses(own)[addresses(found[0]).index(address)] if masqueraded else source.ip
     return (found[0], client) if client and (":" in client) == (":" in address) else None
 
@@ -151,6 +162,7 @@ def _host_faults(place: Place, facts: Facts, what: str, port: int, *, published:
         original = f"meta l4proto tcp ct original proto-dst {port}"
         traffic = Traffic(label, original, f"-p tcp -m conntrack --ctorigdstport {port}")
     yield from causes.dropped(place, seen, what, traffic)
+    yield from causes.dropped(place, facts.seen.get("back_bare", Seen()), f"the answers to {what}", traffic)
     if seen.stages and not seen.stages & {"leaves", "taken"}:
         if published and survey.enable_forwarding:
             detail = f"{place} does not forward {what}: IP forwarding is off"
@@ -190,6 +202,12 @@ def _unexplained(published: Step, facts: Facts | Silence, symptom: str, client: 
         last = f"the probes match another program's rule on {host}: {seen.changed}"
     elif "taken" in seen.stages:
         last = f"{host} delivers the probes to its own sockets, not to a container"
+    elif "port_out" in seen.stages and not facts.seen.get("back_bare", Seen()).stages:
+        last = (
+            f"the probes reach the container, which answers its own host but not {client}: "
+            "it probably lacks a default route, or its firewall drops that address"
+        )
+        remedy = "look at the routes and firewall in the container"
     elif "leaves" in seen.stages:
         last = f"{host} forwards the probes out of {seen.devices.get('leaves') or 'an interface'}"
     else:

@@ -64,6 +64,8 @@ class Hosts:
                 closed = None if host in self.through else await _closed(self._cluster, bytes.fromhex(host))
                 if closed is not None and await self._find_relay(host):
                     await one(host)
+                elif closed is None and host not in self.through and isinstance(error, queries.Unanswered):
+                    self.silent[host] = _hung(self._cluster, bytes.fromhex(host))
                 else:
                     self.silent[host] = closed or Silence(error.what, error.hint)
 
@@ -119,12 +121,24 @@ async def _closed(cluster: Cluster, host: HostId) -> Silence | None:
         with trio.fail_after(CONNECT_S), trio.socket.socket(family) as sock:
             await sock.connect((address.host, address.port))
     except ConnectionRefusedError:
-        return Silence(f"no daemon runs on {name}: {address} refuses", f"on {name}: systemctl start meshd")
+        return Silence(
+            f"no daemon runs on {name}: {address} refuses", f"on {name}: systemctl start meshd", True
+        )
     except (OSError, trio.TooSlowError):
         back = shell.meshctl("ping", cluster.host_name(cluster.me))
         remedy = (
             f"see that {name} runs, and open UDP and TCP port {address.port} between the hosts; "
             f"to check its own routes and firewall, on {name}: {back}"
         )
-        return Silence(f"{name} is off or cut off: {address} does not answer", remedy)
+        return Silence(f"{name} is off or cut off: {address} does not answer", remedy, timed_out=True)
     return None
+
+
+def _hung(cluster: Cluster, host: HostId) -> Silence:
+    """Describe a host whose daemon's port accepts a connection, on which no answer follows."""
+    name = cluster.host_name(host)
+    why = (
+        f"{name} accepts TCP connections to meshd's port, but meshd does not answer: "
+        "it is frozen or overloaded, has another key, or is too old for queries"
+    )
+    return Silence(why, f"on {name}: meshctl status; if that hangs, systemctl restart meshd", True)

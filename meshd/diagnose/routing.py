@@ -85,7 +85,7 @@ def _accepted(ip: Any, link: Netlink, packet: Packet) -> Route:
     state, mac = _neighbour(ip, gateway or packet.destination, index)
     return Route(
         packet.destination, kind, name_of(index), gateway or "", _prefix(entry), table, rule,
-        neighbour=state, neighbour_mac=mac,
+        neighbour=state, neighbour_mac=mac, mtu=entry.get(("RTA_METRICS", "RTAX_MTU")) or 0,
     )  # fmt: skip
 
 

@@ -9,6 +9,7 @@ from meshd import shell
 from meshd.diagnose import published, trace
 from meshd.diagnose.facts import End, Step, Verdict
 from meshd.diagnose.trace import Ends, TraceRequest
+from meshd.errors import BadRequest
 from meshd.model import Service, text_id, text_ip
 from meshd.runtime.cluster import Cluster
 from meshd.services import health, spec
@@ -32,7 +33,8 @@ async def ends(cluster: Cluster, source: str, target: str) -> Ends:
         return await trace.ends(cluster, source, target)
     port = next((each.port for each in spec.port_maps(found.service.ports) if each.protocol == "tcp"), 0)
     here = bool(port) and found.source.host == cluster.me.hex()
-    return Ends(found.source, found.target, here, 0, port, [found.source.id] if here else [])
+    name = trace.dns_name(cluster, found.source, found.service.name) if target != found.target.ip else ""
+    return Ends(found.source, found.target, here, 0, port, [found.source.id] if here else [], dns_name=name)
 
 
 async def diagnose(cluster: Cluster, request: TraceRequest) -> Verdict:
@@ -40,6 +42,8 @@ async def diagnose(cluster: Cluster, request: TraceRequest) -> Verdict:
     found = await _find(cluster, request.source, request.target)
     if found is None:
         return await published.diagnose(cluster, request)
+    if request.udp:
+        raise BadRequest("the UDP ports of a service cannot be traced", "trace one of its backends")
     service, source = found.service, found.source
     network = cluster.networks.shown(service.network)
     backends = cluster.part(ServiceTable).backends(found.id)
@@ -64,6 +68,11 @@ async def diagnose(cluster: Cluster, request: TraceRequest) -> Verdict:
     if request.reply is not None and request.reply.well:
         steps.append(Step("reply", "ok", f"a backend answers {source.name}", source.host_name))
         return Verdict(True, f"{source.name} reaches {there}", "", steps)
+    if request.inside:
+        to = [(text_ip(ip), tcp.get(port, 0)) for each in active for ip in each.endpoint.ips]
+        probes = msgspec.structs.replace(request, port=port)
+        for fault in await trace.translated_faults(cluster, probes, source, found.target, to):
+            return Verdict(False, fault.detail, fault.remedy, [*steps, fault])
     for backend in [each for each in active if text_id(each.id) != source.id][:TRACED_MAX]:
         direct = await trace.trace(cluster, TraceRequest(source.id, text_id(backend.id), tcp.get(port, 0)))
         if not direct.ok:
@@ -73,7 +82,12 @@ async def diagnose(cluster: Cluster, request: TraceRequest) -> Verdict:
                 return Verdict(False, first.detail, first.remedy, [*steps, first, *failed[1:]])
             return msgspec.structs.replace(direct, steps=steps + failed)
     if request.reply is not None:
-        what = f"{there} does not answer {source.name}, although nothing is wrong with the backends examined"
+        what = f"{there} does not answer {source.name}"
+        if request.reply.lossy:
+            what = (
+                f"{request.reply.lost} of {request.reply.sent} connections from {source.name} to {there} fail"
+            )
+        what += "; the cause is unknown: nothing wrong was found with the backends examined"
         return _wrong(steps, "reply", what, f"on {source.host_name}: meshctl doctor; meshctl diff")
     return Verdict(True, f"nothing wrong was found up to {there}", "", steps)
 

@@ -168,10 +168,12 @@ def _device(link: Any, held: Addresses, drops: Mapping[tuple[int, str, str], int
         port_state=PORT_STATES[port.get("IFLA_BRPORT_STATE")] if port else "",
         addresses=tuple(str(address) for at, address in held if at == index),
         root_qdisc=link.get("IFLA_QDISC") or "",
+        filters=any(at == index and parent != "root" for at, _, parent in drops),
         dropping=tuple(
             Qdisc(kind, parent, n) for (at, kind, parent), n in drops.items() if at == index and n > 0
         ),
         forwarding=bool(ipv4.get("forwarding", 1)),
         arp_ignore=ipv4.get("arp_ignore", 0),
+        hop_limit=ipv6.get("hop_limit", 0),
         ipv6=not ipv6.get("disable_ipv6", 0),
     )

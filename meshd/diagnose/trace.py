@@ -5,14 +5,16 @@ evidence.py collects the evidence, and path.py judges it.
 
 from collections.abc import Collection, Sequence
 from ipaddress import ip_address, ip_network
-from typing import Annotated
+from typing import Annotated, Literal
 
 import msgspec
 import trio
 
+from meshd import shell
 from meshd.diagnose import evidence, relay
-from meshd.diagnose.facts import End, Facts, Path, Reply, Seen, Silence, Survey, Underlay, Verdict
-from meshd.diagnose.path import judge, judge_hosts
+from meshd.diagnose.facts import End, Facts, Path, Reply, Seen, Silence, Step, Survey, Underlay, Verdict
+from meshd.diagnose.path import judge, judge_hosts, judge_translated
+from meshd.dns.zone import DOMAIN
 from meshd.errors import BadRequest, Conflict, NotFound
 from meshd.model import EndpointId, HostId, Item, Network, NetworkId, text_first, text_id, text_ip, text_mac
 from meshd.networks import networks
@@ -21,12 +23,26 @@ from meshd.plan.desired import BRIDGED_DRIVERS
 from meshd.plan.firewall import isolates_ports
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.tables import Tables
+from meshd.state import pods
 from meshd.state.lookup import ID_PREFIX_MIN_CHARS, hosts_meant
 from meshd.state.networks.encrypted import is_encrypted, overlay_needs
+from meshd.swim.members import State
 
 LOOKED_AT_ONCE = 5000  # endpoints searched before yielding to the event loop: 2 ms
 NAMED_MAX = 4
 WATCH_ID_BYTES = 4
+
+
+class Lookup(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """A failed DNS query for ``name``.
+
+    ``answer`` is the result from the container's resolver, and ``direct`` is that from meshd's own address.
+    "unknown" means a reply without an address, and "failed" one with an error such as SERVFAIL.
+    """
+
+    name: Annotated[str, msgspec.Meta(max_length=255)] = ""
+    answer: Literal["unknown", "failed", "refused", "silent", "unreachable"] = "silent"
+    direct: Literal["answered", "unknown", "failed", "refused", "silent", "unreachable"] = "silent"
 
 
 class TraceRequest(
@@ -34,9 +50,11 @@ class TraceRequest(
 ):
     """The path to trace.
 
-    ``from`` is an endpoint, and ``to`` is an endpoint or an address. ``port`` is a TCP port, or 0 for a ping.
+    ``from`` is an endpoint, and ``to`` is an endpoint or an address. ``port`` is a TCP port, a UDP port with
+    ``udp``, or 0 for a ping.
     ``reply`` is the result of a probe from the source's own namespace, which only root on that host can send.
     ``inside`` has the surveys that meshctl made in the containers on this host, by endpoint id.
+    ``lookup`` asks why the source cannot resolve a name; ``to`` is then its resolver.
     """
 
     source: str
@@ -44,6 +62,8 @@ class TraceRequest(
     port: Annotated[int, msgspec.Meta(ge=0, le=65535)] = 0
     reply: Reply | None = None
     inside: dict[str, Survey] = {}
+    udp: bool = False
+    lookup: Lookup | None = None
 
 
 class PingRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -59,6 +79,8 @@ class Ends(msgspec.Struct, frozen=True):
     ``port`` is the TCP port to probe by default, if the target is a service.
     ``local`` has the ids of the ends that are endpoints on this host.
     ``bridge`` is the device through which this host reaches the target, if only the target is on this host.
+    If the target was given by name, ``dns_name`` is the full name under which the source should find it, and
+    ``ipv6`` is its IPv6 address if both ends have one beside the address that is traced.
     """
 
     source: End
@@ -68,6 +90,8 @@ class Ends(msgspec.Struct, frozen=True):
     port: int = 0
     local: list[str] = []
     bridge: str = ""
+    dns_name: str = ""
+    ipv6: str = ""
 
 
 class _Found(msgspec.Struct, frozen=True):
@@ -86,7 +110,22 @@ async def ends(cluster: Cluster, source: str, target: str) -> Ends:
     mtu = networks.mtu(cluster, found.item)
     arrives = local == [found.target.id] and found.barred is None and _is_ours(networks.facts(found.item))
     bridge = names.bridge(found.item.id) if arrives else ""
-    return Ends(found.source, found.target, found.source.id in local, mtu, local=local, bridge=bridge)
+    resolved = Ends(found.source, found.target, found.source.id in local, mtu, local=local, bridge=bridge)
+    if not found.target.id or _ip(target) is not None:
+        return resolved
+    six = [end_of(cluster, bytes.fromhex(end.id), 16).ip for end in (found.source, found.target)]
+    dual_stack = all(":" in each for each in six) and six[1] != found.target.ip
+    name = dns_name(cluster, found.source, target) if target != found.target.id[: len(target)] else ""
+    return msgspec.structs.replace(resolved, dns_name=name, ipv6=six[1] if dual_stack else "")
+
+
+def dns_name(tables: Tables, source: End, name: str) -> str:
+    """Return the full form of a name on the source's network, or "" if the source may use other DNS."""
+    endpoint = tables.endpoints[bytes.fromhex(source.id)]
+    network = tables.networks.get(endpoint.network)
+    if network is None or not _is_ours(network) or pods.namespace_of(endpoint.name):
+        return ""
+    return f"{name}.{network.name}.{DOMAIN}".lower()
 
 
 async def trace(cluster: Cluster, request: TraceRequest) -> Verdict:
@@ -98,11 +137,36 @@ async def trace(cluster: Cluster, request: TraceRequest) -> Verdict:
         barred=found.barred,
         reply=request.reply,
         inside=request.inside,
+        udp=request.udp and bool(request.port),
     )
     if path.barred is None:
         well = request.reply is not None and request.reply.well
         path = await _with_facts(cluster, path, found.item, search=not well)
     return judge(path)
+
+
+async def translated_faults(
+    cluster: Cluster,
+    request: TraceRequest,
+    source: End,
+    target: End,
+    to: Sequence[tuple[str, int]],
+    upstream: Sequence[str] = (),
+) -> list[Step]:
+    """Find faults on the way to an address that the source's host redirects ``to`` other addresses."""
+    if (endpoint := cluster.endpoints.get(bytes.fromhex(source.id))) is None:
+        return []
+    item = networks.by_id(cluster, endpoint.network)
+    alike = [each for each in to if (":" in each[0]) == (":" in source.ip)]
+    path = msgspec.structs.replace(
+        _path(cluster, source, target, item),
+        port=request.port,
+        udp=request.udp,
+        inside=request.inside,
+        translated=tuple(alike[: evidence.TRANSLATED_MAX]),
+        upstream=tuple(upstream[: evidence.TRANSLATED_MAX]),
+    )
+    return judge_translated(await _with_facts(cluster, path, item, search=True))
 
 
 async def from_own_host(cluster: Cluster, id_: EndpointId, family: int, port: int) -> Verdict:
@@ -189,7 +253,10 @@ async def _find(cluster: Cluster, source: str, target: str) -> _Found:
     sources, targets = await _meant(cluster, source), await _meant(cluster, target)
     sources = [id_ for id_ in sources if id_ in cluster.endpoints]  # some may be gone after the second search
     if not sources:
-        raise NotFound(f"no endpoint {source[:80]!r}", "meshctl endpoint ls lists them")
+        hint = "meshctl endpoint ls lists them"
+        if _ip(source) is not None:
+            hint += "; to test a published port, trace from any container to the host's address"
+        raise NotFound(f"no endpoint {source[:80]!r}", hint)
     on = cluster.endpoints
     pairs = [(one, other) for one in sources for other in targets if on[one].network == on[other].network]
     if pairs:
@@ -201,7 +268,13 @@ async def _find(cluster: Cluster, source: str, target: str) -> _Found:
         to_id = _only(cluster, target, _local_first(cluster, beside or targets))
         return _Found(*_pair(cluster, from_id, to_id, ip), item, _barred(cluster, from_id, to_id))
     if ip is None:
-        raise NotFound(f"no endpoint {target[:80]!r}", "meshctl endpoint ls lists them; or give an address")
+        hint = "meshctl endpoint ls lists them; or give an address"
+        for name in [cluster.host_name(m.id) for m in cluster.members.values() if m.state == State.FAILED][
+            :1
+        ]:
+            hint += f". New endpoints on {name} are not known here, because gossip does not reach that host: "
+            hint += shell.meshctl("ping", name)
+        raise NotFound(f"no endpoint {target[:80]!r}", hint)
     outside = End(text_ip(ip), text_ip(ip))
     return _Found(end_of(cluster, from_id, len(ip)), outside, item, _barred_outside(cluster, from_id, ip))
 
@@ -337,6 +410,9 @@ async def _with_facts(cluster: Cluster, path: Path, item: Item | None, *, search
         "" if item is None else text_id(item.id),
         port=path.port,
         internal=item is not None and networks.facts(item).internal,
+        udp=path.udp,
+        translated=path.translated,
+        upstream=path.upstream,
     )
     hosts = relay.Hosts(cluster, [end.host for end in asked.ends if end.host])
     facts = await ask_all(hosts, asked, cluster.entropy(WATCH_ID_BYTES).hex() if search else "")
@@ -344,7 +420,7 @@ async def _with_facts(cluster: Cluster, path: Path, item: Item | None, *, search
 
 
 async def ask_all(hosts: relay.Hosts, asked: evidence.Question, watch: str) -> dict[str, Facts | Silence]:
-    """Collect both hosts' facts. With the name of a ``watch``, also trace packets and survey the hosts.
+    """Collect both hosts' facts and surveys. With the name of a ``watch``, also trace packets.
 
     Each phase ends on both hosts before the next one begins.
     """
@@ -355,7 +431,7 @@ async def ask_all(hosts: relay.Hosts, asked: evidence.Question, watch: str) -> d
     if watch:
         for host, seen in (await hosts.ask(evidence.END, asked, dict[str, Seen])).items():
             found[host] = msgspec.structs.replace(found[host], seen=seen)
-        questions = {host: evidence.with_marks(asked, host, facts.seen) for host, facts in found.items()}
-        for host, survey in (await hosts.ask(evidence.EXAMINE, questions, Survey)).items():
-            found[host] = msgspec.structs.replace(found[host], survey=survey)
+    questions = {host: evidence.with_marks(asked, host, facts.seen) for host, facts in found.items()}
+    for host, survey in (await hosts.ask(evidence.EXAMINE, questions, Survey)).items():
+        found[host] = msgspec.structs.replace(found[host], survey=survey)
     return {**found, **hosts.silent}

@@ -21,6 +21,10 @@ T = TypeVar("T")
 ANSWERED_WITHIN_S = 10.0
 
 
+class Unanswered(Unavailable):
+    """A host sent no reply to a query."""
+
+
 async def answer(cluster: Cluster, name: str, body: bytes) -> list[Reply]:
     """Answer another host's query."""
     answerer = cluster.hooks.queries.get(name)
@@ -60,7 +64,7 @@ async def ask(cluster: Cluster, host: HostId, name: str, question: object, shape
             with trio.fail_after(ANSWERED_WITHIN_S + 1):
                 replies = await cluster.streams.query(host, address, Query(name, body))
         except FAILURES:
-            raise Unavailable(
+            raise Unanswered(
                 f"host {called} does not answer at {address} over TCP, "
                 "or its meshd version does not support queries"
             ) from None

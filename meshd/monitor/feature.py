@@ -5,15 +5,17 @@ from functools import partial
 from meshd.feature import Feature, Metric
 from meshd.messages import PathAnswer, PathAsk
 from meshd.model import Kind
+from meshd.monitor.local import LocalChecks
 from meshd.monitor.prober import Prober, transport
 from meshd.runtime.cluster import Cluster
-from meshd.runtime.hooks import Hooks
+from meshd.runtime.hooks import Hooks, Job
 
 
 def _hooks(cluster: Cluster) -> Hooks:
-    prober = Prober(cluster)
+    prober, local = Prober(cluster), LocalChecks(cluster)
     return Hooks(
-        parts=[prober],
+        parts=[prober, local],
+        jobs=[Job(local.run)],
         on_record=dict.fromkeys((Kind.ENDPOINT, Kind.NETWORK, Kind.MEMBER, Kind.HOST), prober.changed),
         on_message={PathAsk: partial(cluster.background, prober.answer), PathAnswer: prober.answered},
         tasks=[prober.run],

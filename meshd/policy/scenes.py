@@ -18,6 +18,7 @@ from meshd.policy.selectors import (
     ALL_PORTS,
     ICMP,
     TCP,
+    UDP,
     Form,
     Ports,
     Selector,
@@ -89,16 +90,16 @@ def judge(cluster: Cluster, source: str, destination: str, port: str, network: s
 
 
 def judge_trace(
-    cluster: Cluster, source: Endpoint, target: Endpoint | None, ip: str, port: int
+    cluster: Cluster, source: Endpoint, target: Endpoint | None, ip: str, port: int, *, udp: bool = False
 ) -> Judgement | None:
-    """Judge the flow of a trace: TCP, or a ping if ``port`` is 0. Return None if nothing is isolated."""
+    """Judge the flow of a trace: TCP, UDP, or a ping if ``port`` is 0. None if nothing is isolated."""
     if not cluster.part(Policies).of(source.network).isolations:
         return None
     scene = scene_of(cluster, source.network, None if target is None else [target])
     called = scene.parties(parse_selector(ip))
     own = next((each for each in source.ips if (len(each) == 16) == (":" in ip)), b"")
     caller = Party(source.name, endpoint_peer(source, own))
-    ports = Ports(TCP, port, port) if port else Ports(ICMP)
+    ports = Ports(UDP if udp else TCP, port, port) if port else Ports(ICMP)
     outcomes = [outcome for each in called for outcome in scene.outcomes(caller, each, ports)]
     return _judgement(scene, cluster.networks.shown(source.network) or "", outcomes, (None, None), ports)
 

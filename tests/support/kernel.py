@@ -102,6 +102,9 @@ class FakeKernel:
     def forwarding(self):
         return Forwarding(v4=True, v6=True)
 
+    def far_end(self, device):
+        return None
+
     def lacking(self):
         return {"ipvlan": "ipvlan networks"}
 

@@ -84,6 +84,9 @@ class Machine(FakeKernel):
 
     published_elsewhere = foreign_vxlans = listeners
 
+    def far_end(self, device):
+        return None
+
     def local_addresses(self):
         return set()
 

@@ -12,6 +12,7 @@ import click
 from meshctl import terminal
 from meshctl.client import Client
 from meshctl.errors import EXIT_FAILED, Failed, reason
+from meshctl.namespaces import evidence
 from meshctl.output import Invocation
 from meshctl.params import MEMBER
 from meshctl.table import printable, table
@@ -39,7 +40,8 @@ def doctor(context: click.Context, host: str | None, everywhere: bool) -> None:
     passed checks are only counted, unless you add -o wide. The exit status is 1 if a check fails.
     """
     invocation: Invocation = context.obj
-    found = Client(invocation.socket).get("doctor", host=host, all=int(everywhere))
+    with evidence.devices_checked_if_unreachable():
+        found = Client(invocation.socket).get("doctor", host=host, all=int(everywhere))
     invocation.emit(
         found,
         lambda: (

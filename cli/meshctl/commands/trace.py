@@ -4,41 +4,124 @@ The daemon does the analysis. meshctl sends the test packets and inspects the co
 root can enter an endpoint's namespace.
 """
 
+import os
+import re
 from collections.abc import Iterator
 from typing import Any
 
 import click
 
 from meshctl.client import Client
-from meshctl.errors import EXIT_FAILED
+from meshctl.errors import EXIT_FAILED, NotFound, WrongUsage
 from meshctl.namespaces import evidence
+from meshctl.namespaces.resolver import MESHD
 from meshctl.output import Invocation
 from meshctl.params import ENDPOINT, Name
 from meshctl.table import table
 
-STATES = {"ok": "ok", "wrong": "WRONG", "unknown": "?"}
+DNS_NAME = re.compile(r"(?=.{1,253}$)([\w-]{1,63}\.)+[\w-]{1,63}", re.ASCII)
+STATES = {"ok": "ok", "wrong": "WRONG", "unknown": "?", "warn": "WARNING"}
 
 
 @click.command()
 @click.argument("source", type=ENDPOINT, metavar="FROM")
 @click.argument("target", type=ENDPOINT, metavar="TO")
 @click.option("--port", type=click.IntRange(1, 65535), help="Check that this TCP port accepts connections.")
+@click.option("--udp", is_flag=True, help="Send datagrams to the UDP port that --port names.")
 @click.pass_context
-def trace(ctx: click.Context, source: str, target: str, port: int | None) -> None:
+def trace(ctx: click.Context, source: str, target: str, port: int | None, udp: bool) -> None:
     """Diagnose the path from an endpoint to another endpoint, a service or an address.
 
     FROM and TO are names, ids or addresses. When run as root on FROM's host, the command also sends test
-    packets from FROM, and inspects the routes and firewall inside the containers on this host. The exit
-    status is 0 if the path works, and 1 if there is a problem.
+    packets from FROM, and inspects the routes and firewall inside the containers on this host. TO can then
+    also be a DNS name with a dot, which FROM resolves first. The exit status is 0 if the path works, and 1
+    if there is a problem.
+
+    If the path works and TO is a name, it also checks that FROM resolves the name, and that IPv6 works if
+    both have IPv6 addresses. A failure of these checks is a warning, and does not change the exit status.
 
     For a service, it lists the backends and why each is out, and tests the first TCP port by default.
     """
     client = Client(ctx.obj.socket)
-    ends = client.get("trace", **{"from": source, "to": target})
-    port = port or ends.get("port")
-    with evidence.collected(ends, port or 0) as fields:
-        found = client.post("trace", body={"from": source, "to": target, "port": port or 0, **fields})[1]
+    if udp and not port:
+        raise WrongUsage("--udp needs --port")
+    try:
+        with evidence.devices_checked_if_unreachable():
+            ends, reply, found = _trace(client, source, target, port, udp=udp)
+    except NotFound:
+        by_dns = _trace_dns_name(client, source, target, port, udp=udp)
+        if by_dns is None:
+            raise
+        ends, reply, found = {}, None, by_dns
+    if found["ok"] and reply:
+        if ends.get("ipv6") and reply.get("sent"):  # pings are answered over IPv4
+            found["steps"] += _warning(
+                "IPv6", _trace(client, ends["source"]["id"], ends["ipv6"], 0)[2], "over IPv6, "
+            )
+        if ends.get("dns_name"):
+            found["steps"] += _name_steps(client, ends, target)
     _show(ctx, found)
+
+
+def _trace(
+    client: Client, source: str, target: str, port: int | None, *, udp: bool = False
+) -> tuple[dict[str, Any], dict[str, Any] | None, dict[str, Any]]:
+    """Trace one path. Return its ends, the result of the probes if any were sent, and the verdict."""
+    asked: dict[str, Any] = {"from": source, "to": target}
+    ends = client.get("trace", **asked)
+    asked |= {"port": port or ends.get("port") or 0} | ({"udp": True} if udp else {})
+    with evidence.collected(ends, asked["port"], udp=udp) as fields:
+        return ends, fields.get("reply"), client.post("trace", body=asked | fields)[1]
+
+
+def _trace_dns_name(
+    client: Client, source: str, name: str, port: int | None, *, udp: bool
+) -> dict[str, Any] | None:
+    """Resolve a DNS name in the source container, and trace the path to it. None if that is impossible."""
+    if os.geteuid() or not DNS_NAME.fullmatch(name):
+        return None
+    end = client.get("trace", **{"from": source, "to": MESHD})["source"]
+    with evidence.name_looked_up(end, name, name) as fields:
+        if "lookup" in fields:
+            return dict(client.post("trace", body=fields)[1])
+    if not fields:
+        return None
+    address = next(iter(fields["pinned"]), fields["address"])
+    found = _trace(client, source, address, port, udp=udp)[2]
+    found["steps"].insert(0, _name_step(end, f"{end['name']} resolves {name} to {address}"))
+    return found
+
+
+def _name_step(source: dict[str, str], detail: str, remedy: str = "") -> dict[str, Any]:
+    """Build the step for a resolved name. With a ``remedy``, it is a warning."""
+    step = {
+        "step": "name",
+        "state": "warn" if remedy else "ok",
+        "detail": detail,
+        "host": source["host_name"],
+    }
+    return step | {"remedy": remedy, "command": "", "inside": ""}
+
+
+def _name_steps(client: Client, ends: dict[str, Any], name: str) -> list[dict[str, Any]]:
+    """Check that the source container resolves the target's name."""
+    source, target = ends["source"], ends["target"]
+    with evidence.name_looked_up(source, ends["dns_name"], name) as fields:
+        if "lookup" in fields:
+            return _warning("name", client.post("trace", body=fields)[1])
+    pinned = fields.get("pinned")
+    if pinned and not {target["ip"], ends["ipv6"]} & {*pinned}:
+        detail = f"{source['name']}'s /etc/hosts gives {name} the address {pinned[0]}, not {target['ip']}"
+        return [_name_step(source, detail, "remove that line")]
+    return [_name_step(source, f"{source['name']} resolves {ends['dns_name']}")] if fields else []
+
+
+def _warning(name: str, found: dict[str, Any], prefix: str = "") -> list[dict[str, Any]]:
+    """Turn the verdict of a further check, if it failed, into a step that warns."""
+    failed = [step for step in found["steps"] if step["state"] == "wrong"]
+    return [
+        step | {"step": name, "state": "warn", "detail": prefix + found["verdict"]} for step in failed[:1]
+    ]
 
 
 @click.command()
@@ -69,10 +152,15 @@ def _lines(found: dict[str, Any]) -> Iterator[str]:
     for step in found["steps"]:
         wrong = step["state"] == "wrong"
         state = STATES.get(step["state"], step["state"])
-        rows.append((step["step"], state, step["host"], "" if wrong else step["detail"]))
+        rows.append(
+            (step["step"], state, step["host"], "" if wrong or step["state"] == "warn" else step["detail"])
+        )
         if wrong:
             break
     yield from table(("STEP", "STATE", "HOST", "DETAIL"), rows)
     yield f"{'fine' if found['ok'] else 'wrong'}: {found['verdict']}"
     if found["remedy"]:
         yield f"do: {found['remedy']}"
+    for step in (step for step in found["steps"] if step["state"] == "warn"):
+        yield f"warning: {step['detail']}"
+        yield f"do: {step['remedy']}"

@@ -6,23 +6,35 @@ container's network namespace, and meshctl passes its output on to the daemon wi
 
 import json
 import os
+import re
 import subprocess
 import sys
 from collections.abc import Iterator, Mapping
-from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from contextlib import AbstractContextManager, ExitStack, closing, contextmanager, nullcontext, suppress
 from functools import partial
 from typing import Any
 
-from meshctl.namespaces import probe
+from meshcni import plugin
+from meshctl.errors import Unreachable
+from meshctl.namespaces import lookup, probe
+from meshctl.namespaces.resolver import MESHD
 from meshctl.progress import progress
 from meshctl.report import warn
 
 SURVEY_MODULE = "meshd.diagnose.inside"
 SURVEY_S = 30.0
+MESHD6 = "fd53::53"  # the IPv6 address of the daemon's name server
+DEVICES = {
+    "mo": "a network's bridge",
+    "mv": "a VXLAN device",
+    "mh": "the host's end of a container's veth pair",
+}
+IFLA_MASTER = 10
+NAMED_MAX = 5
 
 
 @contextmanager
-def collected(ends: Mapping[str, Any], port: int) -> Iterator[dict[str, Any]]:
+def collected(ends: Mapping[str, Any], port: int, *, udp: bool = False) -> Iterator[dict[str, Any]]:
     """Probe and inspect the path's local endpoints, and yield the results as fields for the trace request.
 
     ``ends`` is the daemon's description of the path. Probes keep flowing until the block ends, so that the
@@ -44,23 +56,85 @@ def collected(ends: Mapping[str, Any], port: int) -> Iterator[dict[str, Any]]:
             # Skip the MTU test (0) for a target outside the cluster, where path MTU discovery applies.
             mtu = ends["mtu"] if target["id"] else 0
             with progress("testing the path"):
-                reply = within(lambda: probe.try_path(*at, mtu))
+                reply = within(lambda: probe.try_path(*at, mtu, udp=udp))
+                if ends.get("port") and reply["answer"] == "answered":  # the target is a service
+                    reply |= within(lambda: probe.try_backends(*at))
             fields["reply"] = reply if takes_surveys else {key: reply[key] for key in ("answer", "full")}
             works = reply["answer"] == "answered" and reply["full"] is not False and not reply.get("lost")
             size = within(lambda: probe.full_size(target["ip"], mtu)) if reply["full"] is False else 0
-            stack.enter_context(probe.going_on(within, *at, size))
+            stack.enter_context(probe.going_on(within, *at, size, udp=udp))
         if takes_surveys and any(entered.values()) and not works:
-            with progress("inspecting the containers"), _probes_for_remote_source(ends, port):
-                fields["inside"] = _survey(entered, source, target, port)
+            with progress("inspecting the containers"), _probes_for_remote_source(ends, port, udp=udp):
+                fields["inside"] = _survey(entered, source, target, port, udp=udp)
         yield fields
 
 
-def _probes_for_remote_source(ends: Mapping[str, Any], port: int) -> AbstractContextManager[None]:
+@contextmanager
+def name_looked_up(source: Mapping[str, str], name: str, short_name: str) -> Iterator[dict[str, Any]]:
+    """Resolve a name from the source container.
+
+    On success, yield its ``address``, and as ``pinned`` those that the container's hosts file has for
+    ``short_name``. On failure, yield the fields of the trace request that asks why, and keep sending queries
+    until the block ends. Yield nothing if the container cannot be entered.
+    """
+    with probe.namespace_of(source) as within:
+        if within is None:
+            yield {}
+            return
+        etc = within(lookup.configuration)
+        own, kind = (MESHD6, lookup.AAAA) if ":" in source["ip"] else (MESHD, lookup.A)
+        answers: dict[str, lookup.Answer] = {}
+        for server in lookup.resolvers(etc) if etc else [own]:
+            answers[server] = within(partial(lookup.ask, server, name, kind))
+            if answers[server].result in ("answered", "unknown"):  # libc asks no further server
+                break
+        if address := answers[server].address:
+            yield {"address": address, "pinned": lookup.pinned(etc, short_name) if etc else []}
+            return
+        direct = answers.get(own) or within(partial(lookup.ask, own, name, kind))
+        asked = {"name": name, "answer": answers[server].result, "direct": direct.result}
+        fields: dict[str, Any] = {"from": source["id"], "to": server, "lookup": asked}
+        with probe.repeated(within, partial(lookup.ask, server, name, kind, wait_s=0)):
+            if (":" in server) == (":" in source["ip"]) and asked["answer"] != "unknown":
+                resolver = {"id": "", "ip": server}
+                fields["inside"] = _survey(
+                    {source["id"]: within}, source, resolver, lookup.DNS_PORT, udp=True
+                )
+            yield fields
+
+
+@contextmanager
+def devices_checked_if_unreachable() -> Iterator[None]:
+    """If the daemon is unreachable, add meshd's broken devices to the error, since nothing repairs them."""
+    try:
+        yield
+    except Unreachable as error:
+        broken = []
+        with suppress(OSError), closing(plugin.netlink()) as sock:
+            links = plugin.dump(sock, plugin.RTM_GETLINK, probe.IFINFOMSG_BYTES)
+            for head, attributes in plugin.entries(links, probe.IFINFOMSG_BYTES):
+                name = attributes.get(plugin.IFLA_IFNAME, b"").rstrip(b"\0").decode(errors="replace")
+                if (role := DEVICES.get(name[:2])) and re.fullmatch(r"m.[0-9a-f]{8}", name):
+                    if not int.from_bytes(head[8:12], sys.byteorder) & plugin.IFF_UP:
+                        broken.append(f"{name} ({role}) is down")
+                    elif not name.startswith("mo") and IFLA_MASTER not in attributes:
+                        broken.append(f"{name} ({role}) is not in its bridge")
+        if broken:
+            what = (
+                f"{error.what}; meanwhile {', '.join(broken[:NAMED_MAX])}, which meshd repairs when it runs"
+            )
+            raise Unreachable(what, error.hint) from None
+        raise
+
+
+def _probes_for_remote_source(
+    ends: Mapping[str, Any], port: int, *, udp: bool
+) -> AbstractContextManager[None]:
     """Send probes on behalf of a remote source, so that the target's inspection has packets to trace."""
     if not (bridge := ends.get("bridge")):
         return nullcontext()
     return probe.going_on(
-        lambda work: work(), ends["source"]["ip"], ends["target"]["ip"], port, bridge=bridge
+        lambda work: work(), ends["source"]["ip"], ends["target"]["ip"], port, bridge=bridge, udp=udp
     )
 
 
@@ -69,6 +143,8 @@ def _survey(
     source: Mapping[str, str],
     target: Mapping[str, str],
     port: int,
+    *,
+    udp: bool,
 ) -> dict[str, Any]:
     """Run the daemon's survey program in each end's namespace, and return its results by endpoint id.
 
@@ -77,7 +153,13 @@ def _survey(
     running = {}
     for end, peer in ((source, target), (target, source)):
         if (within := entered.get(end["id"])) is not None and end["id"] not in running:
-            inquiry = {"address": end["ip"], "peer": peer["ip"], "port": port, "serves": end is target}
+            inquiry = {
+                "address": end["ip"],
+                "peer": peer["ip"],
+                "port": port,
+                "serves": end is target,
+                "udp": udp,
+            }
             command = [sys.executable, "-P", "-m", SURVEY_MODULE, json.dumps(inquiry)]
             start = partial(
                 subprocess.Popen, command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True

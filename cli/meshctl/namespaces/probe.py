@@ -1,4 +1,4 @@
-"""Tests a path between two addresses from a container's namespace, with pings or TCP connection attempts.
+"""Tests a path between two addresses from a container's namespace, with pings, TCP or UDP.
 
 Pings use a raw socket, because ping(8) may not be installed and ping_group_range restricts ICMP datagram
 sockets.
@@ -13,14 +13,16 @@ import struct
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import closing, contextmanager, suppress
+from contextlib import AbstractContextManager, closing, contextmanager, suppress
 from functools import partial
 from ipaddress import ip_address
 from typing import Any, Protocol, TypeVar
 
 from meshcni import plugin
 from meshctl.errors import CommandError
+from meshctl.namespaces import lookup
 from meshctl.namespaces.netns import NAMED, opened
+from meshctl.namespaces.resolver import DOMAIN
 
 T = TypeVar("T")
 
@@ -28,6 +30,7 @@ ANSWER_S = 0.4
 TRIES = 3
 SERIES, SERIES_FULL = 40, 8  # numbers of pings: small ones to measure loss, MTU-sized ones to test the MTU
 SERIES_EVERY_S, SERIES_ANSWER_S = 0.004, 1.0
+CONNECTIONS = 12  # connections to a service, so that they reach several of its backends
 DISCARD = 9  # a TCP port that is normally closed, so that the kernel answers with a reset
 AGAIN_S = 0.1  # interval between probes while the daemons trace them
 IP_MTU_DISCOVER, IP_PMTUDISC_PROBE = 10, 3  # linux/in.h: set DF and ignore the cached path MTU
@@ -95,20 +98,29 @@ def _has_interface(end: Mapping[str, str]) -> bool:
     return False
 
 
-def try_path(source: str, target: str, port: int, mtu: int) -> dict[str, Any]:
+def try_path(source: str, target: str, port: int, mtu: int, *, udp: bool = False) -> dict[str, Any]:
     """Test a path from the current namespace, and return the ``reply`` field for the daemon's trace request.
 
-    ``port`` is a TCP port, or 0 to use pings. Unless ``mtu`` is 0, also test packet loss and the MTU.
+    ``port`` is a TCP or ``udp`` port, or 0 to use pings. Unless ``mtu`` is 0, also test packet loss, the MTU,
+    and the source address that the routes choose.
     """
     if mtu and source != target and _is_local(target):
         return {"answer": "unreachable", "full": None}  # the namespace would answer its own probes
-    for _ in range(TRIES):
-        answer = _connect(source, target, port) if port else _ping(source, target)
-        if answer != "silent":
-            break
+
+    def attempt(address: str) -> str:
+        for _ in range(TRIES):
+            answer = _connect(address, target, port, udp=udp) if port else _ping(address, target)
+            if answer != "silent":
+                break
+        return answer
+
+    answer = attempt(source)
     found: dict[str, Any] = {"answer": answer, "full": None}
     if not mtu or answer == "unreachable":
         return found
+    chosen = source_for(target)
+    if answer == "answered" and chosen not in ("", source) and attempt(chosen) == "silent":
+        found["bad_source"] = chosen
     answered = _pings(source, target, 0, SERIES)
     if answered:
         full = _pings(source, target, full_size(target, mtu), SERIES_FULL, enough=1)
@@ -119,6 +131,12 @@ def try_path(source: str, target: str, port: int, mtu: int) -> dict[str, Any]:
     elif answer == "silent" and not port:
         found["other"] = _connect(source, target, DISCARD) in ("answered", "refused")
     return found
+
+
+def try_backends(source: str, target: str, port: int) -> dict[str, int]:
+    """Connect to a service repeatedly, and return the ``sent`` and ``lost`` fields of the reply."""
+    lost = sum(_connect(source, target, port) != "answered" for _ in range(CONNECTIONS))
+    return {"sent": CONNECTIONS, "lost": lost}
 
 
 def full_size(target: str, mtu: int) -> int:
@@ -133,29 +151,38 @@ def full_size(target: str, mtu: int) -> int:
 
 def _is_local(address: str) -> bool:
     """Return whether an address belongs to this namespace, in which case it is its own source address."""
+    return source_for(address) == address and not ip_address(address).is_loopback
+
+
+def source_for(address: str) -> str:
+    """Return the source address that the routes choose for a destination, or "" if there is no route."""
     with suppress(OSError), socket.socket(_family(address), socket.SOCK_DGRAM) as sock:
         sock.connect((address, DISCARD))  # sends nothing
-        return bool(sock.getsockname()[0] == address) and not ip_address(address).is_loopback
-    return False
+        return str(sock.getsockname()[0]).partition("%")[0]
+    return ""
 
 
-@contextmanager
 def going_on(
-    within: Within, source: str, target: str, port: int, size: int = 0, *, bridge: str = ""
-) -> Iterator[None]:
+    within: Within, source: str, target: str, port: int, size: int = 0, *, bridge: str = "", udp: bool = False
+) -> AbstractContextManager[None]:
     """Send probes while the block runs, so that they can be traced. ``size`` is the pings' packet size.
 
     With ``bridge``, the host sends them through that device on behalf of ``source``, a remote endpoint.
     """
+    if port:
+        return repeated(within, lambda: _connect(source, target, port, wait_s=0, bridge=bridge, udp=udp))
+    return repeated(within, lambda: _exchange(source, target, size, 1, 1, wait_s=0, bridge=bridge))
+
+
+@contextmanager
+def repeated(within: Within, send: Callable[[], object]) -> Iterator[None]:
+    """Call ``send`` in a namespace again and again while the block runs."""
     over = threading.Event()
 
     def probe() -> None:
         while not over.wait(AGAIN_S):
             with suppress(OSError):
-                if port:
-                    _connect(source, target, port, wait_s=0, bridge=bridge)
-                else:
-                    _exchange(source, target, size, 1, 1, wait_s=0, bridge=bridge)
+                send()
 
     thread = threading.Thread(target=within, args=(probe,))
     thread.start()
@@ -176,12 +203,17 @@ def _bind(sock: socket.socket, source: str, bridge: str) -> None:
     sock.bind((source, 0))
 
 
-def _connect(source: str, target: str, port: int, wait_s: float = ANSWER_S, bridge: str = "") -> str:
-    with socket.socket(_family(target), socket.SOCK_STREAM) as sock:
+def _connect(
+    source: str, target: str, port: int, wait_s: float = ANSWER_S, bridge: str = "", *, udp: bool = False
+) -> str:
+    with socket.socket(_family(target), socket.SOCK_DGRAM if udp else socket.SOCK_STREAM) as sock:
         sock.settimeout(wait_s)
         try:
             _bind(sock, source, bridge)
             sock.connect((target, port))
+            if udp:
+                sock.send(lookup.query(DOMAIN) if port == lookup.DNS_PORT else b"\n")
+                sock.recv(1)
         except ConnectionRefusedError:
             return "refused"
         except OSError as error:

@@ -35,7 +35,7 @@ PROBE_PORT = 9  # discard (RFC 863): UDP packets to it are probes
 NFNLGRP_NFTRACE = 9
 NFT_MSG_TRACE = 17
 NFTA_TRACE_TABLE, NFTA_TRACE_CHAIN, NFTA_TRACE_RULE_HANDLE, NFTA_TRACE_TYPE = 1, 2, 3, 4
-NFTA_TRACE_LL_HEADER, NFTA_TRACE_NETWORK_HEADER = 7, 8
+NFTA_TRACE_LL_HEADER, NFTA_TRACE_NETWORK_HEADER, NFTA_TRACE_TRANSPORT_HEADER = 7, 8, 9
 NFTA_TRACE_IIF, NFTA_TRACE_OIF, NFTA_TRACE_MARK = 10, 12, 14
 NFT_TRACETYPE_POLICY = 1
 NFTA_TRACE_VERDICT, NFTA_TRACE_ID, NFTA_TRACE_POLICY = 5, 6, 16
@@ -46,6 +46,7 @@ READS_MAX = 100_000  # bounds the read loop if events keep arriving; far more th
 RULES_READ_MAX = 16  # the most rules to look up per flow when searching for one that changed its packets
 _ARP_REQUEST = bytes((0, 1, 8, 0, 6, 4, 0, 1))  # the header up to the addresses, for IPv4 over Ethernet
 _ARP_REPLY = _ARP_REQUEST[:-1] + b"\2"
+_IP_HEADERS = {4: (9, 12, 4), 6: (6, 8, 16)}  # by version: offsets of protocol and source, and address size
 _CHANGES = re.compile(
     r"\b(dnat|snat|redirect|masquerade|notrack|tproxy|queue|fwd to|(addr|port|ttl|hoplimit) set)\b",
     re.IGNORECASE,
@@ -99,6 +100,8 @@ class FlowTrace(NamedTuple):
     marks: Mapping[str, int] = {}  # the packets' firewall mark, by stage
     to_mac: str = ""  # the destination MAC with which the frames entered a bridge
     unresolved: tuple[str, ...] = ()  # the addresses that ARP requests asked for without getting a reply
+    # The source address, destination address and destination port (or 0) of the last packet, by stage.
+    headers: Mapping[str, tuple[str, str, int]] = {}
 
 
 _Chains = dict[str, Mapping[str, tuple[str, int]]]
@@ -170,6 +173,7 @@ class PacketWatch:
             trail.marks,
             trail.to_mac,
             tuple(map(text_ip, sorted(trail.asked - trail.answered))),
+            trail.headers,
         )
 
     def _sweep(self) -> None:
@@ -281,6 +285,7 @@ class _Trail:
     to_mac: str = ""
     asked: set[bytes] = field(default_factory=set)
     answered: set[bytes] = field(default_factory=set)
+    headers: dict[str, tuple[str, str, int]] = field(default_factory=dict)
 
     def reached(self, stage: str, event: _Event) -> None:
         """Count a packet at a stage, and note its interface, mark and addresses."""
@@ -295,6 +300,13 @@ class _Trail:
             self.asked.add(header[24:28])
         elif header.startswith(_ARP_REPLY):
             self.answered.add(header[14:18])
+        elif len(header) >= 20 and header[0] >> 4 in _IP_HEADERS:
+            protocol, at, size = _IP_HEADERS[header[0] >> 4]
+            has_ports = header[protocol] in (socket.IPPROTO_TCP, socket.IPPROTO_UDP)
+            port = event.said.get(NFTA_TRACE_TRANSPORT_HEADER, b"")[2:4] if has_ports else b""
+            source, destination = header[at : at + size], header[at + size : at + 2 * size]
+            if len(destination) == size:
+                self.headers[stage] = text_ip(source), text_ip(destination), int.from_bytes(port)
 
 
 def _follow(events: Iterator[_Event | None], table: str) -> tuple[dict[str, _Trail], bool]:
@@ -338,10 +350,11 @@ def _name(index: int) -> str:
         return ""
 
 
-def in_tunnel(source: bytes, target: bytes, vxlan_port: int) -> list[str]:
+def in_tunnel(source: bytes, target: bytes, vxlan_port: int, udp_port: int = 0) -> list[str]:
     """Return nft matches for probes between two packed addresses, inside VXLAN packets.
 
-    Probes are pings, TCP packets with SYN or RST, and last UDP packets to PROBE_PORT.
+    Probes are pings, TCP packets with SYN or RST, datagrams to or from ``udp_port``, and last those to
+    PROBE_PORT.
     """
     v4 = len(source) == 4
     inner = 8 * (8 + 8 + 14)  # the UDP, VXLAN and Ethernet headers, in bits
@@ -353,21 +366,26 @@ def in_tunnel(source: bytes, target: bytes, vxlan_port: int) -> list[str]:
     return [
         f"udp dport {vxlan_port} {ends} @th,{protocol},8 {number}{more}"
         for number, more in (
-            (1 if v4 else 58, ""),
+            (1, f" @th,{payload},8 & 0xf7 == 0") if v4 else (58, f" @th,{payload},8 & 0xfe == 0x80"),
             (6, f" @th,{payload + 104},8 & 6 != 0"),
+            *((17, f" @th,{at},16 {udp_port}") for at in (payload, payload + 16) if udp_port),
             (17, f" @th,{payload + 16},16 {PROBE_PORT}"),
         )
     ]
 
 
-def bare(source: bytes, target: bytes, port: int = 0, *, answer: bool = False) -> list[str]:
+def bare(
+    source: bytes, target: bytes, port: int = 0, *, answer: bool = False, udp: bool = False
+) -> list[str]:
     """Return nft matches for a container's probes, or for their answers, without encapsulation.
 
-    The probes are TCP connection attempts to ``port``, or pings if it is 0. An empty ``target`` matches any
-    address, as is needed for answers that are yet to be translated.
+    The probes are TCP connection attempts or ``udp`` datagrams to ``port``, or pings if it is 0. An empty
+    ``target`` matches any address, as is needed for answers that are yet to be translated.
     """
     ip, icmp = ("ip", "icmp") if len(source) == 4 else ("ip6", "icmpv6")
     ends = f"{ip} saddr {text_ip(source)}" + (f" {ip} daddr {text_ip(target)}" if target else "")
+    if udp:
+        return [f"{ends} udp {'sport' if answer else 'dport'} {port}"]
     if port:
         return [f"{ends} tcp {'sport' if answer else 'dport'} {port} tcp flags & (syn | rst) != 0"]
     return [f"{ends} {icmp} type {'echo-reply' if answer else 'echo-request'}"]

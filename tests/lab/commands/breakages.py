@@ -110,6 +110,32 @@ IN_CONTAINERS = {
         "near: sysctl -w net.ipv4.conf.all.arp_ignore=0", "near answers no ARP", NEAR,
     ),
     "near route back": added("near", "ip route add blackhole {web}", "near discards packets to {web}", NEAR),
+    "near legacy reset": iptables(
+        "near", "iptables-legacy", "filter", "INPUT -p tcp -j REJECT --reject-with tcp-reset", "near drops .*chain INPUT",
+        NEAR + " --port 80",
+    ),
+    "near redirect": nft(
+        "near", "ip", "prerouting", "tcp dport 80 redirect to :81", "near rewrites .*redirect", NEAR + " --port 80",
+        kind="nat", priority=-100,
+    ),
+    "source address": Breakage(
+        "web: ip address add 10.99.0.1/32 dev eth0\nweb: ip route add {db} dev eth0 src 10.99.0.1",
+        "web: ip route del {db}\nweb: ip address del 10.99.0.1/32 dev eth0", "choose the source address 10.99.0.1",
+    ),
+    "overlapping subnet": Breakage(
+        "web: ip link add eth1 up type bridge\nweb: ip address add {db_neighbour}/31 dev eth1",
+        "web: ip link del eth1\nweb: ip route del {db}", "eth1, whose subnet .* overlaps",
+    ),
+    "subnet route gone": Breakage(
+        "web: ip route del {subnet}\nweb: ip route replace default via {nobody} dev eth0 onlink", restored("web"),
+        "the route to {subnet} is missing",
+    ),
+    "ip6tables": iptables("web", "ip6tables-nft", "filter", "OUTPUT -j DROP", "web drops .*table ip6 filter", "web {db6}"),
+    "hop limit": sysctl("web", "net.ipv6.conf.eth0.hop_limit", 1, 64, "hop limit of 1", "web 2001:db8::fe"),
+    "far reset": nft(
+        "db", "inet", "input", "ip saddr {web} tcp dport 80 reject with tcp reset", "a service listens .* rejects web", PORT,
+        command=False,
+    ),
     "far firewall": nft("db", "inet", "input", "policy drop", "reach db, but db sends no answer: a firewall", command=False),
     "far port": nft("db", "inet", "input", "tcp dport 80 drop", "firewall in db drops TCP port 80", PORT, command=False),
     "far reject": nft("db", "inet", "input", "tcp dport 80 reject", "rule in db rejects port 80", PORT, command=False),
@@ -203,6 +229,26 @@ ON_HOSTS = {
     "underlay's mtu": link("host2", "eth0", "mtu 1400", "mtu 1500", "host2's eth0 has MTU 1400"),
     "legacy bridged": iptables("host2", "iptables-legacy", "filter", "FORWARD -s {web} -j DROP", "host2 drops .*chain FORWARD"),
     "notrack": nft("host1", "ip", "prerouting", "ip saddr {web} notrack", "host1 rewrites .*notrack", OUT, priority=-300),
+    "legacy ipv6": iptables("host1", "ip6tables-legacy", "filter", "FORWARD -j DROP", "of ip6tables-legacy", "web 2001:db8::fe"),
+    "legacy dnat": iptables(
+        "host2", "iptables-legacy", "nat", "PREROUTING -p udp --dport 4789 -j DNAT --to-destination :9999",
+        r"host2 rewrites .*\(NAT\).* port 9999", PORT,
+    )._replace(command=False),
+    "route's mtu": Breakage(
+        "host1: ip route add 192.0.2.2 dev eth0 mtu lock 1200", "host1: ip route del 192.0.2.2", "route .* sets MTU 1200"
+    ),
+    "tunnel captures the peers": Breakage(
+        "host1: ip link add tun0 up type bridge\nhost1: ip route add 192.0.2.0/24 dev tun0 table 52\n"
+        "host1: ip link set tun0 arp off\nhost1: ip rule add pref 5270 lookup 52",
+        "host1: ip link del tun0\n" + NO_POLICY, "host1 routes packets for 192.0.2.2 out of tun0 .*ip rule 5270",
+    ),
+    "snat to an old address": iptables(
+        "host1", "iptables-nft", "nat", "POSTROUTING -o eth0 -j SNAT --to-source 192.0.2.77", "host1 rewrites .*192.0.2.77", PORT
+    ),
+    "host's overlapping subnet": Breakage(
+        "host1: ip link add cni0 up type bridge\nhost1: ip address add {web_neighbour}/31 dev cni0",
+        "host1: ip link del cni0\nhost1: ip route del {web}", "host1 routes .* cni0, whose subnet .* overlaps", OUT,
+    ),
     "underlay down": Breakage(
         "host1: ip link set eth0 down", "host1: ip link set eth0 up\nhost1: ip route add default via 192.0.2.254",
         r"host1's eth0 .* is down",
@@ -222,9 +268,66 @@ BETWEEN_HOSTS = {
         "lan", "bridge", "forward", "ip saddr 192.0.2.1 udp dport 4789 numgen inc mod 3 0 drop",
         "are lost: the network from host1 to host2 loses", command=False,
     ),
+    "size filter": nft(
+        "lan", "bridge", "forward", "udp dport 4789 meta length > 1200 drop", "drops tunnel packets by their size", command=False
+    ),
+    "nat": nft(
+        "lan", "bridge", "forward", "ip saddr 192.0.2.1 udp dport 4789 ip saddr set 192.0.2.99",
+        "arrives at host2 from 192.0.2.99 instead of 192.0.2.1", command=False,
+    ),
     "silent outside": nft(
         "lan", "ip", "input", "meta l4proto icmp drop", "cause is unknown: .* leave host1 by eth0", OUT, command=False
     ),
 }  # fmt: skip
 
 BREAKAGES = IN_CONTAINERS | ON_HOSTS | BETWEEN_HOSTS
+
+WARNINGS = {
+    "queries on the host": nft("host1", "inet", "prerouting", "udp dport 53 drop", "cannot resolve .*host1 drops", priority=-300),
+    "answers on the host": nft("host1", "inet", "output", "udp sport 7953 drop", "cannot resolve .*host1 drops the answers"),
+    "queries in the container": nft("web", "inet", "output", "udp dport 53 drop", "web cannot resolve .*web drops its own"),
+    "ipv6 alone": nft("host2", "bridge", "forward", "ip6 daddr {db6} drop", "over IPv6, host2 drops"),
+    "shaping": qdisc("host1", "eth0", "tbf rate 10mbit burst 30000 limit 300000", "tbf on host1's eth0", command=False),
+}  # fmt: skip
+"""Faults that leave the traced path working."""
+
+REMEDIES = {
+    "input": "nft insert rule accept",
+    "iptables": "iptables -t -I -j ACCEPT",
+    "ip6tables": "ip6tables -t -I",
+    "legacy output": "iptables-legacy -t -I",
+    "legacy ipv6": "ip6tables-legacy -t -I",
+    "rp_filter": "sysctl -w rp_filter=2",
+    "subnet route": "ip route add dev",
+    "subnet route gone": "ip route add dev",
+    "default route": "ip route add default via dev",
+    "default gateway": "ip route replace default via dev",
+    "blackhole route": "ip route del",
+    "route via nobody": "ip route del dev",
+    "subnet via nobody": "ip route replace dev",
+    "overlapping subnet": "ip route replace dev",
+    "source address": "ip route replace dev src",
+    "route's mtu": "ip route replace dev mtu",
+    "routing rule": "ip rule del pref",
+    "exit node": "ip rule add pref to lookup main",
+    "own copy of the address": "ip address flush to dev",
+    "prefix": "ip address del dev && ip address replace dev",
+    "neighbour": "ip neigh del dev",
+    "peer's neighbour": "ip neigh del dev",
+    "underlay down": "ip link set up",
+    "link down": "ip link set up",
+    "mac": "ip link set address",
+    "noarp": "ip link set arp on",
+    "small mtu": "ip link set mtu",
+    "port state": "ip link set type bridge stp_state 0 && bridge link set dev state 3",
+    "sender's qdisc": "tc qdisc del dev",
+    "ipv6 off": "sysctl -w net/ipv6/conf/ /disable_ipv6=0",
+    "near ignores pings": "sysctl -w =0",
+    "ttl": "sysctl -w net.ipv4.ip_default_ttl=64",
+    "hop limit": "sysctl -w hop_limit=64",
+    "uplink's forwarding": "sysctl -w =1",
+}
+"""The fixed words of the command that a breakage's test executes.
+
+tests/unit/diagnose/test_diagnose_remedies.py fails if the source builds a command that is missing here.
+"""

@@ -3,91 +3,18 @@
 import json
 import re
 import subprocess
-import sys
-from contextlib import ExitStack, contextmanager
-from ipaddress import ip_interface
+from contextlib import ExitStack
 
 import pytest
 
-from meshctl.lab import wires
 from meshctl.lab.host import wait_for
 from meshctl.lab.ping import ping
-from tests.lab import wireguard
-from tests.lab.commands.breakages import BREAKAGES
+from tests.lab import dnssite, wireguard
+from tests.lab.commands.breakages import BREAKAGES, REMEDIES, WARNINGS, iptables, nft, restored
+from tests.lab.commands.site import Site
+from tests.support.alerts import page
 
 QUICK = ("route via nobody", "far port", "input", "exit node", "loss")
-SERVER = """
-import socket, sys
-server = socket.create_server((sys.argv[1], int(sys.argv[2])))
-print(flush=True)
-while True: server.accept()[0].close()
-"""
-
-
-class Site:
-    """The containers web and near on host1, and db on host2."""
-
-    def __init__(self, lab):
-        one, two, _ = lab.hosts
-        self.lab, self.host = lab, one
-        self.enter = {host.name: host.argv() for host in lab.hosts} | {
-            "lan": ["ip", "netns", "exec", lab.lan]
-        }
-        network = one.json("network", "create", "blue", "--ipv6")
-        two.wait_network("blue")
-        self.words = {"vxlan": f"mv{network['id'][:8]}", "bridge": f"mo{network['id'][:8]}"}
-        for name, host in (("web", one), ("near", one), ("db", two)):
-            namespace = lab.container(name)
-            self.enter[name] = ["ip", "netns", "exec", namespace]
-            made = host.json("attach", "blue", "--netns", f"/run/netns/{namespace}", "--name", name)
-            v4, v6 = sorted(map(ip_interface, made["ips"]), key=lambda each: each.version)
-            self.words |= {
-                name: v4.ip,
-                f"{name}6": v6.ip,
-                f"{name}_mac": made["mac"],
-                f"{name}_port": f"mh{made['id'][:8]}",
-            }
-        self.words |= {
-            "subnet": v4.network, "bits": v4.network.prefixlen, "gateway": v4.network[1], "nobody": v4.network[-2],
-            "bits6": v6.network.prefixlen, "gateway6": v6.network[1],
-            "host1_mac": json.loads(one.run("ip", "-j", "link", "show", "eth0").stdout)[0]["address"],
-            "lan_mac": json.loads(wires.ip("-j", "-n", lab.lan, "link", "show", "br0"))[0]["address"],
-        }  # fmt: skip
-
-    def shell(self, where, line):
-        return subprocess.run(
-            [*self.enter[where], "sh", "-c", line], capture_output=True, text=True, check=False
-        )
-
-    def run(self, script, *, check):
-        for line in script.format(**self.words).splitlines():
-            done = self.shell(*line.split(": ", 1))
-            assert not (check and done.returncode), f"{line}: {done.stderr}"
-
-    def trace(self, arguments):
-        done = self.host.meshctl("-o", "json", "trace", *arguments.format(**self.words).split())
-        assert not done.stderr
-        return json.loads(done.stdout)
-
-    def flows(self, arguments):
-        """Test a path without meshctl: five full-size pings, or a connection."""
-        source, target, *port = arguments.format(**self.words).split()
-        address = self.words.get(target, target)
-        if port:
-            test = f"{sys.executable} -Sc \"import socket; socket.create_connection(('{address}', {port[1]}), 1)\""
-        else:
-            test = f"ping -q -M do -s 1400 -c 5 -i 0.01 -W 1 {address} | grep ' 5 received'"
-        return not self.shell(source, test).returncode
-
-    @contextmanager
-    def serving(self, name, address, port):
-        command = [*self.enter[name], sys.executable, "-Sc", SERVER, address, str(port)]
-        with subprocess.Popen(command, stdout=subprocess.PIPE) as server:
-            try:
-                assert server.stdout.readline()
-                yield
-            finally:
-                server.kill()
 
 
 @pytest.fixture(scope="module")
@@ -117,6 +44,7 @@ def test_the_cause_is_named_and_traffic_flows_after_the_remedy(site, name):
         assert bool(step["command"]) == case.command, shown
         if case.command:
             assert found["remedy"].endswith(step["command"])
+            assert re.search(".*".join(REMEDIES.get(name, "").split()), step["command"])
             done = site.shell(step["inside"] or step["host"], step["command"])
             assert not done.returncode, f"{step['command']}: {done.stderr}"
         else:
@@ -199,3 +127,178 @@ def test_a_tunnel_that_lost_ipv6_is_named_and_works_after_the_remedy(lab3, tunne
     assert found["remedy"].startswith("on host2")
     two.run("sh", "-c", found["remedy"].rpartition(": ")[2])
     wait_for("traffic flows", 60, lambda: not ping(here.ns, there.v4).lost)
+
+
+@pytest.mark.long
+def test_differing_vxlan_ports_are_named_and_traffic_flows_once_they_agree(site):
+    two = site.lab.hosts[1]
+
+    def restart(port):
+        two.stop()
+        two.configure(vxlan={"port": port})
+        two.start()
+
+    restart(8472)
+    try:
+        wait_for("the path breaks", 30, lambda: not site.flows("web db"))
+        found = site.trace("web db")
+        assert found["verdict"] == "host1 uses the VXLAN port 4789, and host2 uses 8472"
+        assert found["remedy"] == "set the same [vxlan] port on all hosts, and restart meshd"
+    finally:
+        restart(4789)
+    wait_for("traffic flows", 30, lambda: site.flows("web db"))
+
+
+@pytest.mark.long
+def test_a_device_that_is_down_while_its_daemon_is_stopped_is_named_on_that_host(site):
+    two, port = site.lab.hosts[1], site.words["db_port"]
+    two.stop()
+    try:
+        two.run("ip", "link", "set", port, "down")
+        found = site.trace("web db")
+        assert re.match("no daemon runs on host2.*the cause is unknown", found["verdict"])
+        assert f"{port} (the host's end of a container's veth pair) is down" in two.meshctl("doctor").stderr
+    finally:
+        two.start()
+    wait_for("traffic flows", 30, lambda: site.flows("web db"))
+
+
+@pytest.mark.long
+def test_status_doctor_and_the_metric_report_a_broken_container_and_forwarding(site):
+    two = site.lab.hosts[1]
+
+    def reported():
+        return [
+            line for line in two.status()["health"] if re.match("db's interface|IPv4 is not forwarded", line)
+        ]
+
+    try:
+        site.run("db: ip link set eth0 down\nhost2: sysctl -w net.ipv4.ip_forward=0", check=True)
+        wait_for("status reports both", 60, lambda: len(reported()) == 2)
+        assert "db's interface eth0 is down" in two.meshctl("doctor").stdout
+        for kind in ("broken-endpoint", "not-forwarding"):
+            assert f'meshd_alarm{{kind="{kind}"}} 1' in page(two)
+    finally:
+        site.run(restored("db") + "\nhost2: sysctl -w net.ipv4.ip_forward=1", check=False)
+    wait_for("both warnings end", 60, lambda: not reported())
+
+
+def warning(found):
+    assert found["ok"], found
+    (step,) = [step for step in found["steps"] if step["state"] == "warn"]
+    return step
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("name", WARNINGS)
+def test_a_fault_beside_a_working_path_is_a_warning_and_ends_with_the_remedy(site, name):
+    case = WARNINGS[name]
+    try:
+        site.run(case.script, check=True)
+        step = warning(site.trace(case.trace))
+        assert re.search(case.verdict.format(**site.words), step["detail"]), step
+        if case.command:
+            assert not site.shell(step["inside"] or step["host"], step["command"]).returncode
+        else:
+            site.run(case.undo, check=True)
+        assert {step["state"] for step in site.trace(case.trace)["steps"]} == {"ok"}
+    finally:
+        site.run(case.undo, check=False)
+
+
+@pytest.mark.long
+def test_a_containers_resolver_and_hosts_file_are_checked(site, tmp_path):
+    resolv_conf, hosts = tmp_path / "resolv.conf", tmp_path / "hosts"
+    resolv_conf.write_text("nameserver 192.0.2.254\n")
+    hosts.write_text("192.0.2.9 db\n")
+    script = (
+        f"mount --bind {resolv_conf} /etc/resolv.conf; mount --bind {hosts} /etc/hosts; echo; exec sleep 100"
+    )
+    command = [*site.enter["web"], "unshare", "--mount", "--propagation", "private", "sh", "-ec", script]
+    with subprocess.Popen(command, stdout=subprocess.PIPE) as process:
+        try:
+            assert process.stdout.readline()
+            step = warning(site.trace("web db"))
+            assert step["detail"].startswith(
+                "web cannot resolve db.blue.mesh.internal: its resolver 192.0.2.254"
+            )
+            resolv_conf.write_text(step["remedy"].split("`")[1])
+            assert "/etc/hosts gives db the address 192.0.2.9" in warning(site.trace("web db"))["detail"]
+            hosts.write_text("")
+            assert site.trace("web db")["steps"][-1]["detail"] == "web resolves db.blue.mesh.internal"
+            assert (
+                str(site.words["db"])
+                in site.host.run(
+                    "nsenter", "-n", "-m", "-t", str(process.pid), "getent", "ahostsv4", "db"
+                ).stdout
+            )
+        finally:
+            process.kill()
+
+
+@pytest.mark.long
+def test_udp_is_followed_to_the_socket(site):
+    trace = "web near --port 90 --udp"
+    assert site.trace(trace)["verdict"] == "nothing listens on UDP port 90 of near"
+    with site.serving("near", "udp", 90), site.serving("db", "udp", 90):
+        for name in ("near", "db"):
+            assert site.trace(trace.replace("near", name))["verdict"].startswith(
+                f"datagrams from web reach {name}"
+            )
+        for where, family, hook, target in (
+            ("near", "inet", "input", "near"),
+            ("host2", "bridge", "forward", "db"),
+        ):
+            case = nft(where, family, hook, "udp dport 90 drop", "", trace.replace("near", target))
+            try:
+                site.run(case.script, check=True)
+                found = site.trace(case.trace)
+                assert found["verdict"].startswith(f"{where} drops packets from web to {target}"), found
+                step = next(step for step in found["steps"] if step["command"])
+                assert not site.shell(where, step["command"]).returncode
+                assert site.trace(case.trace)["ok"]
+            finally:
+                site.run(case.undo, check=False)
+
+
+@pytest.mark.long
+def test_an_outside_name_is_resolved_and_a_failure_followed_to_the_hosts_resolver(site):
+    trace, one = "web www.example", site.host
+    with dnssite.site_on(site.lab):
+        dnssite.use_resolv_conf(one, f"nameserver {dnssite.FIRST}\n", until=dnssite.FIRST)
+        resolved = f"web resolves www.example to {dnssite.ANSWERS[dnssite.FIRST]}"
+        assert site.trace(trace)["steps"][0]["detail"] == resolved
+        assert "does not know the name" in site.trace("web code-3.example")["verdict"]
+        case = iptables("host1", "iptables-nft", "filter", "OUTPUT -o eth0 -p udp --dport 53 -j DROP", "")
+        try:
+            site.run(case.script, check=True)
+            found = site.trace(trace)
+            assert found["verdict"].startswith("web cannot resolve www.example: host1 drops the queries"), (
+                found
+            )
+            assert not site.shell("host1", found["steps"][0]["command"]).returncode
+            assert site.trace(trace)["steps"][0]["detail"] == resolved
+        finally:
+            site.run(case.undo, check=False)
+    assert f"to the resolver {dnssite.FIRST}, and no answer comes back" in site.trace(trace)["verdict"]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("name", "number"), [("host's overlapping subnet", 0), ("port state", 1)])
+def test_doctor_finds_a_fault_on_the_way_to_a_container_and_traffic_flows_after_its_remedy(
+    site, name, number
+):
+    case, host = BREAKAGES[name], site.lab.hosts[number]
+
+    def findings():
+        return [each for each in host.get("doctor") if each["check"] in ("routes", "tc")]
+
+    assert not findings()
+    try:
+        site.run(case.script, check=True)
+        found = findings()[0]
+        assert re.search(case.verdict.format(**site.words), found["detail"])
+        assert not site.shell(host.name, found["remedy"]).returncode
+        wait_for("traffic flows", 15, lambda: site.flows(case.trace))
+    finally:
+        site.run(case.undo, check=False)

@@ -133,7 +133,7 @@ def test_a_daemon_that_was_a_second_late_is_a_warning(ms, state):
     [
         (1, 0, ("ok", "no other host to compare with")),
         (2, 1, ("warn", "no other host answers queries over TCP")),
-        (3, 1, ("ok", "within 0.1 s of 1 other hosts")),
+        (3, 1, ("warn", "host2: no answer to queries over TCP", "meshctl ping host2")),
         (10, 0, ("ok", "within 0.1 s of 8 other hosts")),
     ],
 )
@@ -169,6 +169,7 @@ async def test_each_check_has_a_line_and_the_worst_come_first():
     fine = (
         "hosts", "agreement", "versions", "kernel", "room on disk", "daemon", "clock", "address", "peers", "identity", "keys",
         "networks", "bridges", "other firewalls", "other programs", "neighbour tables", "checksums", "settings", "Docker",
+        "endpoints", "conntrack",
     )  # fmt: skip
     assert [(each.state, each.check) for each in await doctor.examine(here)] == [
         ("fail", "state"),

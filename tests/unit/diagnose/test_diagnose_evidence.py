@@ -102,7 +102,7 @@ async def test_another_host_begins_a_watch_and_is_told_at_its_end_what_was_seen(
     flows = two.kernel.packets[WATCH]
     assert flows["out"] + flows["out_counted"] == packetwatch.in_tunnel(web, db, 4790)
     assert flows["back_bare"] == packetwatch.bare(db, web, answer=True)
-    flows = [flow for flow in flows if not flow.endswith("_counted")]
+    flows = [flow for flow in flows if not flow.endswith("_counted")] + ["out_container", "back_container"]
     seen = await queries.ask(one, two.me, "path-end", asked, dict[str, Seen])
     assert (seen, two.kernel.packets) == (dict.fromkeys(flows, Seen(frozenset({"sent"}), "a rule")), {})
 

@@ -81,7 +81,17 @@ BROKEN = {
     "UDP 17947 from host1 to host2 is lost on the way": broken(
         seen(HERE, sealed_out=LEFT), seen(THERE, out=Seen()), wireguard_port=17947
     ),
-    "nothing listens on port 80 of db": broken(reply=Reply("refused"), port=80),
+    "nothing listens on port 80 of db": broken(there={"answer": "refused"}, reply=Reply("refused"), port=80),
+    "a service listens on port 80 of db, but a firewall or NAT rule in db rejects web": broken(reply=Reply("refused"), port=80),
+    "db does not answer web; the cause is unknown; ruled": broken(
+        there={"answer": "refused", "survey": Survey({"port bb": Device("mhbb")})}, reply=Reply("refused"), port=80
+    ),
+    "db does not answer web; the cause is unknown; suspected: a tc filter on host1's mv1": broken(
+        {"survey": Survey({"vxlan": Device("mv1", filters=True)})}
+    ),
+    "no daemon; traffic does not need the daemon, so the cause is unknown": broken(
+        facts={"h1": HERE, "h2": Silence("no daemon", "start it", host_runs=True)}
+    ),
     "db does not answer its own host": broken(there={"answer": "unreachable"}, reply=None),
     "host2 is off": broken(facts={"h1": HERE, "h2": Silence("host2 is off")}),
     "host2 is no member of the cluster any more: it was forgotten or expelled": broken(target=replace(DB, host_state="forgotten")),
@@ -182,6 +192,19 @@ def test_counters_and_odd_routes_are_not_blamed_where_the_probes_passed():
     }
     assert "the cause is unknown" in judge(broken(noisy, noisy)).verdict
     assert judge(broken(noisy, noisy | seen(THERE, out=Seen()))).verdict.endswith("is lost on the way")
+
+
+def test_drops_in_a_busy_uplinks_queue_are_not_blamed_for_a_closed_port():
+    uplink = Device("eth0", root_qdisc="fq_codel", dropping=(Qdisc("fq_codel", "root", 9),))
+    busy = {"survey": Survey({"underlay": uplink})}
+    assert judge(broken(busy, busy | seen(THERE, out=Seen()))).verdict.endswith("is lost on the way")
+
+
+@pytest.mark.parametrize(("chain", "blamed"), [("ip filter", True), ("ip6 filter", False)])
+def test_missing_accept_rules_are_blamed_only_in_the_paths_address_family(chain, blamed):
+    row = f"nft accepts for our bridges in chain {chain} FORWARD: missing"
+    here = {"rows": (row,), **seen(HERE, out_bare=Seen(frozenset({"arrives", "routed"})))}
+    assert judge(broken(here)).verdict.endswith(row) == blamed
 
 
 def test_loss_is_not_blamed_on_the_mtu():

@@ -75,7 +75,17 @@ async def test_an_end_is_found_by_name_alias_address_or_id(site, text):
     web = End("web", "10.1.0.2", "aa" * 16, "02:00:00:00:00:aa", site.one.me.hex(), "host1", "alive")
     db = End("db", "10.1.0.3", "bb" * 16, "02:00:00:00:00:bb", site.two.me.hex(), "host2", "alive")
     bridge = names.bridge(site.blue)
-    assert await ends(site.one, text, "web") == Ends(db, web, False, 1450, local=[web.id], bridge=bridge)
+    expected = Ends(
+        db,
+        web,
+        False,
+        1450,
+        local=[web.id],
+        bridge=bridge,
+        dns_name="web.blue.mesh.internal",
+        ipv6="fd00:1::2",
+    )
+    assert await ends(site.one, text, "web") == expected
 
 
 async def test_a_whole_id_comes_before_a_name_and_a_name_before_the_beginning_of_an_id(site):
@@ -149,7 +159,8 @@ async def test_both_hosts_watch_before_either_probes_and_then_tell_what_they_saw
 
 async def test_nothing_is_watched_on_a_path_that_answers(site):
     assert (await site.trace("db", reply=Reply("answered"))).verdict == "web reaches db"
-    assert (sorted(site.asked), site.question.watch) == ([("host1", LOOK), ("host2", LOOK)], "")
+    expected = [(host, query) for host in ("host1", "host2") for query in (EXAMINE, LOOK)]
+    assert (sorted(site.asked), site.question.watch) == (expected, "")
 
 
 @pytest.mark.parametrize(

@@ -5,7 +5,7 @@ import os
 
 import pytest
 
-from meshctl.namespaces import probe
+from meshctl.namespaces import lookup, probe
 
 ENDS = {
     "source": {"id": "a1", "ip": "10.1.0.2", "mac": "02:01"},
@@ -64,7 +64,8 @@ def test_root_on_the_sources_host_tries_the_path_and_goes_on_while_the_daemons_w
     watched = []
 
     @contextlib.contextmanager
-    def going_on(_within, *path):
+    def going_on(_within, *path, udp):
+        assert not udp
         before = len(daemon.requests)
         yield
         watched.extend([*path, *daemon.asked()[before:]])
@@ -72,7 +73,7 @@ def test_root_on_the_sources_host_tries_the_path_and_goes_on_while_the_daemons_w
     namespaces = {mac: lambda work: work()}
     monkeypatch.setattr(os, "geteuid", lambda: user)
     monkeypatch.setattr(probe, "namespace_of", lambda end: contextlib.nullcontext(namespaces.get(end["mac"])))
-    monkeypatch.setattr(probe, "try_path", lambda *path: {"answer": [*path], "full": None})
+    monkeypatch.setattr(probe, "try_path", lambda *path, udp: {"answer": [*path], "full": None})
     monkeypatch.setattr(probe, "going_on", going_on)
     ends = ENDS | {"here": here, "target": {"id": target, "ip": "192.0.2.9"}}
     steps = [{**STEPS[0], "state": "unknown"}, {**STEPS[0], "state": "newer"}]
@@ -85,3 +86,35 @@ def test_root_on_the_sources_host_tries_the_path_and_goes_on_while_the_daemons_w
         tried and {"answer": tried, "full": None},
     )
     assert watched == ([*tried[:3], 0, "POST /v1/trace"] if tried else [])
+
+
+def test_a_warning_follows_the_verdict_and_does_not_fail_the_trace(daemon, meshctl):
+    slow = {"step": "tc", "state": "warn", "host": "", "detail": "a rate limit", "remedy": "remove it"}
+    fine = {"ok": True, "verdict": "web reaches db", "remedy": "", "steps": [slow]}
+    daemon.answers |= {"GET /v1/trace": (200, ENDS), "POST /v1/trace": (200, fine)}
+    result = meshctl("trace", "web", "db")
+    assert result.exit_code == 0
+    assert result.stdout.endswith("fine: web reaches db\nwarning: a rate limit\ndo: remove it\n")
+
+
+QUESTION = lookup.query("www.example")[12:]
+CNAME, A = (
+    b"\xc0\x0c\0%c\0\1\0\0\0\5\0%c%s" % (kind, len(data), data)
+    for kind, data in ((5, b"\1a\0"), (1, b"\xc0\0\2\x09"))
+)
+
+
+@pytest.mark.parametrize(
+    ("code", "count", "records", "expected"),
+    [
+        (0, 2, CNAME + A, ("answered", "192.0.2.9")),
+        (0, 1, CNAME, ("unknown", "")),
+        (3, 0, b"", ("unknown", "")),
+        (2, 0, b"", ("failed", "")),
+        (0, 2, CNAME, ("failed", "")),
+        (0, 1, A[:-1], ("failed", "")),
+    ],
+)
+def test_a_dns_reply_is_read_up_to_its_first_address(code, count, records, expected):
+    header = bytes((0, 0, 0x81, 0x80 | code, 0, 1, 0, count, 0, 0, 0, 0))
+    assert lookup.parse(header + QUESTION + records, lookup.A) == expected

@@ -1,0 +1,113 @@
+"""Looks a name up as the container in the current network namespace would, for `meshctl trace`."""
+
+import glob
+import os
+import socket
+import stat
+from contextlib import suppress
+from ipaddress import ip_address
+from typing import NamedTuple
+
+from meshctl.namespaces.netns import NAMED
+
+DNS_PORT = 53
+A, AAAA = 1, 28
+NOERROR, NXDOMAIN = 0, 3
+HEADER_BYTES, POINTER = 12, 0xC0
+ANSWER_S = 1.5
+SERVERS_MAX = 3  # libc ignores further name servers
+FILE_BYTES_MAX = 1 << 16
+
+
+class Answer(NamedTuple):
+    """The outcome of a query."""
+
+    result: str  # "answered", "unknown" (no address), "failed", "refused", "silent" or "unreachable"
+    address: str = ""
+
+
+def query(name: str, kind: int = A) -> bytes:
+    """Pack a recursive query (RFC 1035, section 4.1)."""
+    labels = b"".join(bytes([len(label)]) + label for label in name.encode().split(b"."))
+    return os.urandom(2) + b"\1\0\0\1" + bytes(6) + labels + b"\0" + kind.to_bytes(2, "big") + b"\0\1"
+
+
+def ask(server: str, name: str, kind: int, wait_s: float = ANSWER_S) -> Answer:
+    """Query a server for a name's address."""
+    with socket.socket(socket.AF_INET6 if ":" in server else socket.AF_INET, socket.SOCK_DGRAM) as sock:
+        sock.settimeout(wait_s)
+        try:
+            sock.connect((server, DNS_PORT))
+        except OSError:
+            return Answer("unreachable")
+        try:
+            sock.send(query(name, kind))
+            return parse(sock.recv(4096), kind)
+        except ConnectionRefusedError:
+            return Answer("refused")
+        except OSError:
+            return Answer("silent")
+
+
+def parse(reply: bytes, kind: int) -> Answer:
+    """Find the first address of type ``kind`` in a reply."""
+    with suppress(IndexError, ValueError):
+        if reply[3] & 0xF not in (NOERROR, NXDOMAIN):
+            return Answer("failed")
+        at = _past_name(reply, HEADER_BYTES) + 4
+        for _ in range(int.from_bytes(reply[6:8], "big")):
+            at = _past_name(reply, at) + 10  # type, class, TTL and length
+            data = reply[at : at + int.from_bytes(reply[at - 2 : at], "big")]
+            if int.from_bytes(reply[at - 10 : at - 8], "big") == kind:
+                return Answer("answered", str(ip_address(data)))
+            at += len(data)
+        return Answer("unknown")
+    return Answer("failed")
+
+
+def _past_name(reply: bytes, at: int) -> int:
+    while 0 < reply[at] < POINTER:
+        at += 1 + reply[at]
+    return at + (2 if reply[at] else 1)
+
+
+def configuration() -> str:
+    """Return the directory that the namespace's processes see as /etc, or "" if there is none."""
+    here = os.stat("/proc/thread-self/ns/net")
+    for path in (*glob.iglob("/proc/[0-9]*/ns/net"), *glob.iglob(f"{NAMED}/*")):
+        with suppress(OSError):
+            if os.path.samestat(os.stat(path), here):
+                named = path.startswith(NAMED)
+                etc = path.replace(NAMED, "/etc/netns") if named else path.replace("ns/net", "root/etc")
+                if os.path.exists(f"{etc}/resolv.conf"):
+                    return etc
+    return ""
+
+
+def resolvers(etc: str) -> list[str]:
+    """Return the name servers in a container's resolv.conf."""
+    lines = _lines(f"{etc}/resolv.conf")
+    found = [_address(words[1]) for words in lines if words[0] == "nameserver" and words[1:]]
+    return [*filter(None, found)][:SERVERS_MAX] or ["127.0.0.1"]
+
+
+def pinned(etc: str, name: str) -> list[str]:
+    """Return the addresses that a container's hosts file gives for a name."""
+    return [*filter(None, (_address(words[0]) for words in _lines(f"{etc}/hosts") if name in words[1:]))]
+
+
+def _address(text: str) -> str:
+    try:
+        return str(ip_address(text.partition("%")[0]))
+    except ValueError:
+        return ""
+
+
+def _lines(path: str) -> list[list[str]]:
+    """Return the words of each line. The container controls the file, so it may be huge or a device."""
+    with suppress(OSError):
+        if stat.S_ISREG(os.stat(path).st_mode):
+            with open(os.open(path, os.O_RDONLY | os.O_NONBLOCK), "rb") as file:
+                text = (file.read(FILE_BYTES_MAX) or b"").decode(errors="replace")
+            return [words for line in text.splitlines() if (words := line.partition("#")[0].split())]
+    return []

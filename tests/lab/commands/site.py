@@ -1,0 +1,88 @@
+"""Three containers on a lab's hosts, with the means to break, trace and test the paths between them."""
+
+import json
+import subprocess
+import sys
+from contextlib import contextmanager
+from ipaddress import ip_interface
+
+from meshctl.lab import wires
+
+SERVER = """
+import socket, sys
+if sys.argv[1] == "udp":
+    server = socket.socket(type=socket.SOCK_DGRAM)
+    server.bind(("", int(sys.argv[2])))
+    print(flush=True)
+    while True: server.recv(1)
+server = socket.create_server((sys.argv[1], int(sys.argv[2])))
+print(flush=True)
+while True: server.accept()[0].close()
+"""
+
+
+class Site:
+    """The containers web and near on host1, and db on host2."""
+
+    def __init__(self, lab):
+        one, two, *_ = lab.hosts
+        self.lab, self.host = lab, one
+        self.enter = {host.name: host.argv() for host in lab.hosts} | {
+            "lan": ["ip", "netns", "exec", lab.lan]
+        }
+        network = one.json("network", "create", "blue", "--ipv6")
+        two.wait_network("blue")
+        self.words = {"vxlan": f"mv{network['id'][:8]}", "bridge": f"mo{network['id'][:8]}"}
+        for name, host in (("web", one), ("near", one), ("db", two)):
+            namespace = lab.container(name)
+            self.enter[name] = ["ip", "netns", "exec", namespace]
+            made = host.json("attach", "blue", "--netns", f"/run/netns/{namespace}", "--name", name)
+            v4, v6 = sorted(map(ip_interface, made["ips"]), key=lambda each: each.version)
+            self.words |= {
+                name: v4.ip,
+                f"{name}6": v6.ip,
+                f"{name}_neighbour": type(v4.ip)(int(v4.ip) ^ 1),
+                f"{name}_mac": made["mac"],
+                f"{name}_port": f"mh{made['id'][:8]}",
+            }
+        self.words |= {
+            "subnet": v4.network, "bits": v4.network.prefixlen, "gateway": v4.network[1], "nobody": v4.network[-2],
+            "bits6": v6.network.prefixlen, "gateway6": v6.network[1],
+            "host1_mac": json.loads(one.run("ip", "-j", "link", "show", "eth0").stdout)[0]["address"],
+            "lan_mac": json.loads(wires.ip("-j", "-n", lab.lan, "link", "show", "br0"))[0]["address"],
+        }  # fmt: skip
+
+    def shell(self, where, line):
+        return subprocess.run(
+            [*self.enter[where], "sh", "-c", line], capture_output=True, text=True, check=False
+        )
+
+    def run(self, script, *, check):
+        for line in script.format(**self.words).splitlines():
+            done = self.shell(*line.split(": ", 1))
+            assert not (check and done.returncode), f"{line}: {done.stderr}"
+
+    def trace(self, arguments):
+        done = self.host.meshctl("-o", "json", "trace", *arguments.format(**self.words).split())
+        assert not done.stderr
+        return json.loads(done.stdout)
+
+    def flows(self, arguments):
+        """Test a path without meshctl: five full-size pings, or a connection."""
+        source, target, *port = arguments.format(**self.words).split()
+        address = self.words.get(target, target)
+        if port:
+            test = f"{sys.executable} -Sc \"import socket; socket.create_connection(('{address}', {port[1]}), 1)\""
+        else:
+            test = f"ip route flush cache; ping -q -M do -s 1400 -c 5 -i 0.01 -W 1 {address} | grep ' 5 received'"
+        return not self.shell(source, test).returncode
+
+    @contextmanager
+    def serving(self, name, address, port):
+        command = [*self.enter[name], sys.executable, "-Sc", SERVER, address, str(port)]
+        with subprocess.Popen(command, stdout=subprocess.PIPE) as server:
+            try:
+                assert server.stdout.readline()
+                yield
+            finally:
+                server.kill()
