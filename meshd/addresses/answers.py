@@ -13,7 +13,7 @@ from meshd.runtime.tables import Tables
 from meshd.state.addresses.grants import grant_item
 
 NAMINGS_ALONG = 2
-"""An answer includes this many of the newest grants that appoint successors. The peer knows older ones."""
+"""How many grants that appoint successors are sent with an answer, newest only: the peer has the rest."""
 REFUSAL_MAX_CHARS = 200  # the longest refusal text that messages.BlockAnswer can carry
 
 
@@ -39,8 +39,8 @@ async def answer(cluster: Cluster, peer: HostId, ask: Ask) -> None:
 def _last_at(tables: Tables, grants: Sequence[Item]) -> Iterator[Item]:
     """Yield the tombstone of the last endpoint that used each individually granted address.
 
-    The next endpoint with that address reuses its id and needs a higher version, but the requesting host
-    may not have received the tombstone yet.
+    The next endpoint with that address reuses the old endpoint's id, so its record must outrank the
+    tombstone. The requesting host may not have received the tombstone by gossip yet.
     """
     for grant in (item.body for item in grants):
         if isinstance(grant, Grant) and grant.size == 1:
@@ -62,7 +62,7 @@ def _namings(tables: Tables, grants: Iterable[bytes]) -> Iterator[News]:
 
 
 async def vouch(cluster: Cluster, peer: HostId, hold: Hold) -> None:
-    """Confirm the requested grants that are on this host's disk, unless its state may be outdated.
+    """Tell a peer which of the grants in ``hold`` are on this host's disk, unless our state may be outdated.
 
     A disk error is not logged here: it already raises an alarm, and peers ask twice a second.
     """

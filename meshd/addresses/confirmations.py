@@ -1,7 +1,7 @@
-"""Gets this host's grants confirmed, so that it may use them, and records the confirmations.
+"""Has other hosts confirm that they have stored this host's grants, so that it may use the granted blocks.
 
-state/addresses/confirm.py decides which hosts must confirm a grant: none, unless a member runs an earlier
-version. A grant is stored as confirmed either way, so that its block stays usable if such a host joins later.
+This is only needed while a member runs an earlier version (state/addresses/confirm.py). Otherwise a grant is
+stored as confirmed at once, so that its block stays usable if a host with an earlier version joins later.
 """
 
 from collections.abc import Collection
@@ -20,7 +20,7 @@ from meshd.state.addresses.grants import GrantBook, GrantId, grant_item
 
 log = structlog.get_logger("meshd.holds")
 
-# Unless an attach is waiting, pause this long before asking confirmers, so that gossip brings them the grant.
+# Pause before asking hosts to confirm a grant, so that gossip delivers it first. A waiting attach skips it.
 GATHER_S = 0.1
 
 
@@ -60,7 +60,8 @@ class Confirmations:
                 self._changed = trio.Event()
                 try:
                     await cluster.commit([self._record(key) for key in done])
-                except MeshdError as error:  # the grants stay usable, but need confirming after a restart
+                # the grants stay usable, but must be confirmed again after a restart
+                except MeshdError as error:
                     log.warning("could not save the confirmed grants", error=error.what, seldom=True)
             with trio.move_on_after(HOLD_RETRY_S if self._waiting else float("inf")):
                 await self._wake.wait()

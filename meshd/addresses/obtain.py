@@ -63,7 +63,10 @@ async def reserve(to: Recipient, want: int | None = None) -> int:
 
 
 async def reserve_exactly(to: Recipient, space: IndexSpace, want: int) -> int:
-    """Reserve the index ``want``. If its owner hands it back to an earlier owner, ask that host next."""
+    """Reserve the index ``want``, requesting it from its owner if necessary.
+
+    An owner may return an often transferred index to an earlier owner instead. That host is then asked next.
+    """
     tried: set[HostId] = set()
     given: list[Item] = []
     for number in range(GRANT_DEPTH_MAX_ONE):
@@ -74,7 +77,8 @@ async def reserve_exactly(to: Recipient, space: IndexSpace, want: int) -> int:
             await wait(to.cluster, found)
         elif found.owners[0] in to.cluster.forgotten:
             raise not_taken_over(to.cluster, f"{found.what}, which was forgotten")
-        # Skip unreachable owners in the first round only, before any host has granted the index.
+        # Rule out owners that seem to be down, but only in the first round. A later owner was chosen by a
+        # host that considers it alive.
         elif not number:
             tried |= unreachable(to.cluster, space.network)
         if isinstance(found, NeedBlock) and found.owners[0] not in tried:
@@ -133,10 +137,11 @@ async def _reserve_any(to: Recipient, space: IndexSpace) -> int:
                     given = []
                     refusals += [error] if isinstance(error, Refusal) else []
                 if given and cluster.me in tried:
-                    tried.discard(cluster.me)  # the new block may be confirmed even if the old ones are not
+                    # Try our own blocks again: the new one may get confirmed even if older ones did not.
+                    tried.discard(cluster.me)
                     tried.add(owner)
                 elif not given or number >= BLOCK_ASKS_MAX:
-                    tried.add(owner)  # an owner not in ``tried`` is asked again if its block is used up
+                    tried.add(owner)  # do not ask this owner again
             return _index(_take(to, space, {*tried, *cluster.members}))
         except Unavailable as error:
             raise unconfirmed or _explained(cluster, space, error, refusals) from None
@@ -185,8 +190,9 @@ def _take(
 ) -> int | NeedBlock | Unconfirmed:
     """Choose an index and reserve it, or return the block or confirmations that are needed first.
 
-    This is synchronous, so two attaches never get the same index, and nothing is allocated if this host found
-    during an earlier wait that its state may be outdated.
+    This function never awaits, so two attaches cannot get the same index. It also checks on every call that
+    allocation is still allowed: while the caller waited, this host may have learnt that its state is
+    outdated.
     """
     cluster = to.cluster
     check_gives_addresses(cluster)

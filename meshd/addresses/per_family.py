@@ -1,8 +1,8 @@
 """Allocates an endpoint's addresses: the requested ones, or any that are free.
 
-An index stands for one address of each family. An endpoint holds a whole index where possible, because that
-needs no confirmation from other hosts, and earlier versions recognise used addresses only by their index.
-Addresses with different indices are reserved individually (addresses/split.py).
+An index stands for a pair: one IPv4 and one IPv6 address. Where possible, an endpoint reserves the whole
+index. That needs no confirmation from other hosts, and earlier versions recognise used addresses only by
+their index. Two addresses that are not such a pair are reserved one by one (addresses/split.py).
 """
 
 import itertools
@@ -26,7 +26,7 @@ LEFT_OVER_TRIES = 8
 
 
 async def allot(to: Recipient, wanted: tuple[bytes, ...] = (), *, alone: bool = False) -> Allotted:
-    """Reserve the addresses ``wanted`` (Layout.wanted), plus one of each of the network's other families.
+    """Reserve the packed addresses ``wanted``, plus a free one for each other IP family of the network.
 
     With ``alone``, no addresses are added to those wanted. Undo with ``Usage.unreserve``.
 
@@ -66,7 +66,7 @@ async def allot(to: Recipient, wanted: tuple[bytes, ...] = (), *, alone: bool = 
 
 
 def _note(to: Recipient, ip: bytes) -> None:
-    """Mark an unpaired address and its index as used, as the endpoint's record will (singles.places)."""
+    """Mark an address that is allocated without its pair as used, both by itself and under its index."""
     to.cluster.usage.reserve(singles_of(to.network.id), place_of(ip), to.endpoint)
     to.cluster.usage.reserve(to.network.id, number(to.layout, ip), to.endpoint)
 
@@ -74,8 +74,8 @@ def _note(to: Recipient, ip: bytes) -> None:
 async def _any(to: Recipient, lengths: Set[int]) -> tuple[int | None, tuple[bytes, ...]]:
     """Reserve one free address of each family in ``lengths`` (address lengths in bytes).
 
-    Returns the index and the addresses. If no whole index is free, the addresses come from an index that was
-    split into separately allocated addresses, and the returned index is None.
+    Returns (index, addresses). If no index has both of its addresses free, the addresses are taken from a
+    partly used index (addresses/split.py), and None is returned as the index.
     """
     try:
         index = await obtain.reserve(to)
@@ -93,7 +93,7 @@ async def _any(to: Recipient, lengths: Set[int]) -> tuple[int | None, tuple[byte
 
 
 def _left_over(to: Recipient, lengths: Set[int]) -> Iterator[tuple[bytes, ...]]:
-    """Yield the free addresses of these families that are left over in partly used (split) indices."""
+    """Yield free addresses of the families in ``lengths`` from indices whose two addresses were split up."""
     cluster, singles = to.cluster, singles_of(to.network.id)
     use = cluster.usage.of(singles)
     for owner, block in list(cluster.grants.blocks(to.network.id)):
@@ -134,7 +134,7 @@ def who_has(tables: Tables, network: Item, ip: bytes) -> list[EndpointId]:
 
 
 def _check(to: Recipient, ip: bytes) -> None:
-    """Raise BadRequest if the address is reserved, or Conflict if another endpoint has it."""
+    """Raise BadRequest if no endpoint may have the address, or Conflict if another endpoint has it."""
     told = f"{text_ip(ip)} of network {to.layout.name}"
     reason = to.layout.why_reserved(ip)
     if reason is not None:
@@ -150,10 +150,10 @@ def _check(to: Recipient, ip: bytes) -> None:
 
 
 async def _hold(to: Recipient, index: int) -> bool:
-    """Reserve a whole index, or return False if its addresses are only available individually.
+    """Reserve an index with both its IPv4 and its IPv6 address. Return False if they cannot be had together.
 
-    They are only available individually if the index has been split (addresses/split.py), or if one of them
-    is reserved or in use.
+    That is so if they have been split up for separate allocation (addresses/split.py), or if one of them is
+    in use or may not be assigned to endpoints.
     """
     grants, network = to.cluster.grants, to.network
 
@@ -168,7 +168,7 @@ async def _hold(to: Recipient, index: int) -> bool:
     try:
         await obtain.reserve(to, index)
     except Unavailable:
-        if is_split():  # the owner's answer revealed that the index was split
+        if is_split():  # the owner answered that the index's addresses are allocated separately
             return False
         raise
     return True

@@ -51,7 +51,7 @@ def _low(cluster: Cluster) -> Callable[[IndexSpace], bool]:
 
 
 async def fetch(cluster: Cluster, network_id: NetworkId) -> None:
-    """Ask the live owners, most free addresses first, until one grants a block.
+    """Ask the live hosts for a block until one grants it, starting with the one with most free addresses.
 
     Failures are ignored: an attach that needs an address asks again and reports the error.
     """
@@ -73,10 +73,10 @@ async def fetch(cluster: Cluster, network_id: NetworkId) -> None:
 
 
 async def transfer(cluster: Cluster, asker: HostId, ask: BlockAsk) -> list[Item]:
-    """Grant part of this host's space to ``asker``, and return the grants. Raises Unavailable, Conflict.
+    """Grant some of this host's addresses to ``asker``, and return the grants. Raises Unavailable, Conflict.
 
-    This host stops using the space as soon as it is chosen, and writes the grants to disk before it answers.
-    If the answer is lost, the space arrives late, but is never granted twice.
+    This host stops using the addresses as soon as it has chosen them, and writes the grants to disk before it
+    answers. If the answer is lost, ``asker`` gets the addresses late, but they are never granted twice.
     """
     await check_fresh(cluster)
     space = await _asked(cluster, ask)
@@ -91,13 +91,13 @@ async def transfer(cluster: Cluster, asker: HostId, ask: BlockAsk) -> list[Item]
         cluster.grants.add(grant)
     await cluster.commit(grants)
     if isinstance(space, SingleSpace) and (first := cluster.grants.genesis(ask.network)) is not None:
-        # Include the root grant, without which the peer cannot validate the others.
+        # Include the first grant of the chain of ownership, which the peer needs to validate the others.
         return [grant_item(first), *grants]
     return grants
 
 
 async def _asked(cluster: Cluster, ask: BlockAsk) -> IndexSpace:
-    """Return the index space that a request refers to. Raises Unavailable."""
+    """Return the range of indices in which the requested addresses lie. Raises Unavailable."""
     item = cluster.store.get(Kind.NETWORK, ask.network)
     if item is None and ask.exact and ask.size == 1:
         item = next((each for each in live(cluster) if singles_of(each.id) == ask.network), None)

@@ -1,7 +1,8 @@
-"""Reserves a single address, without the address of the other family that shares its index.
+"""Reserves an IPv4 or IPv6 address on its own, without the other address that has the same index.
 
-The index must first be split, after which its addresses are only allocated individually. This host splits it,
-or asks its owner to. state/addresses/singles.py has the rules; this module sends the requests and waits.
+The index is first *split*: a grant records that its two addresses are from now on allocated separately. This
+host writes that grant, or asks the index's owner to. state/addresses/singles.py has the rules; this module
+sends the requests and waits.
 """
 
 from meshd import shell
@@ -40,7 +41,7 @@ async def take(to: Recipient, ip: bytes) -> None:
 
 
 async def _own(to: Recipient, ip: bytes) -> None:
-    """Obtain ownership of one unpaired address, asking its owner if necessary, and reserve it."""
+    """Reserve one address without its pair, first requesting it from the host that owns it if necessary."""
     cluster, place = to.cluster, place_of(ip)
     single = space_of(to.network.id, to.layout.name, place, text_ip(ip))
     try:
@@ -60,10 +61,10 @@ async def _own(to: Recipient, ip: bytes) -> None:
 
 
 async def _begin(cluster: Cluster, network: NetworkId, place: int) -> None:
-    """Get the root grant of all unpaired addresses, and the address at ``place``, from the network's creator.
+    """Get the root grant (see ``write_root``) and the address numbered ``place`` from the network's creator.
 
-    Only the creator writes that grant, because a host that receives a grant in its name that it did not write
-    concludes that it has lost state. Raises Unavailable.
+    No other host may write the root grant for it: on receiving a grant in its own name that it did not write,
+    the creator would conclude that it has lost state. Raises Unavailable.
     """
     host = creator(cluster, network)
     if host is None:
@@ -84,12 +85,12 @@ async def _begin(cluster: Cluster, network: NetworkId, place: int) -> None:
 
 
 async def _split(to: Recipient, index: int) -> None:
-    """Get an index split, and wait until every host that could inherit it has stored the split.
+    """Make an index's two addresses separately allocatable, by splitting it here or asking its owner to.
 
-    An endpoint that holds the whole index but uses only one of its addresses keeps that address.
+    If an endpoint has reserved the whole index but uses only one of its addresses, it keeps that address.
 
-    If this host made the split itself, it need not wait: another host inherits the index only after this host
-    is permanently gone.
+    If another host made the split, wait until every host that could inherit the index has stored the split.
+    This host's own split needs no wait, because its indices are inherited only after it is permanently gone.
 
     Raises Conflict if an endpoint uses both addresses, and Unavailable naming a host that does not answer.
     """
@@ -151,7 +152,7 @@ def _only(to: Recipient, id_: EndpointId, index: int) -> bytes:
 
 
 async def split_for(cluster: Cluster, network: NetworkId, index: int) -> Item | None:
-    """Split an index that a peer requests, if a local endpoint uses only one of its two addresses.
+    """Answer a peer's request for an index by splitting it, if an endpoint uses just one of its addresses.
 
     Returns the grant that records the split, or None if there is no such endpoint and the index is not split.
     Raises Conflict, Unavailable.
@@ -178,7 +179,7 @@ def creator(tables: Tables, network: NetworkId) -> HostId | None:
 
 
 async def write_root(cluster: Cluster, network: NetworkId) -> Item:
-    """Write the root grant, from which all grants of a network's unpaired addresses derive.
+    """Write the root grant, which makes a network's creator the first owner of all its unpaired addresses.
 
     Only the creator may call this, or its successor if the creator was forgotten. Raises Unavailable.
     """

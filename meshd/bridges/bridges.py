@@ -102,7 +102,7 @@ async def create(cluster: Cluster, request: BridgeRequest) -> tuple[BridgeState,
 
 
 def unrecorded(cluster: Cluster, card: Nic) -> bytes | None:
-    """Return the id of a bridge that this cluster's meshd created but has no record of, otherwise None."""
+    """Return the bridge's id if this cluster's meshd created it but has lost its record, otherwise None."""
     if not names.is_lan_bridge(card.alias):
         return None
     bridge_id = names.alias_network(card.alias, cluster.mark)

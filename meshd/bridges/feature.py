@@ -1,4 +1,4 @@
-"""LAN bridges: their routes, and the task that keeps their ports in place."""
+"""LAN bridges: their API routes, and the task that keeps their ports in place."""
 
 from meshd.bridges.keeper import PortKeeper
 from meshd.bridges.routes import ROUTES

@@ -20,7 +20,7 @@ from meshd.runtime.cluster import Cluster
 
 log = structlog.get_logger("meshd.bridges")
 
-REST_S = 0.2  # minimum pause between checks, since container devices come and go by the hundred
+REST_S = 0.2  # minimum pause between checks; starting containers can trigger hundreds in a burst
 BACKOFF_S = 1.0  # minimum time between two repairs of a port; doubles each time
 BACKOFF_MAX_S = 60.0
 

@@ -1,8 +1,8 @@
 """Reads network managers' files to find out which of them manages a device.
 
-plan/host/managers.py interprets the files. Unreadable files count as empty. If the daemon runs in a different
-network namespace from the managers (meshctl lab), the files are hidden from it, because ifindexes are not
-unique across namespaces.
+plan/host/managers.py interprets the files. Unreadable files count as empty. The files in /run identify
+devices by ifindex, which is unique only within one network namespace. They therefore must not be visible to a
+daemon in another namespace: `meshctl lab` gives each of its hosts an empty /run.
 """
 
 from pathlib import Path

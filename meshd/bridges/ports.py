@@ -1,8 +1,8 @@
 """Adds a NIC to a LAN bridge, and moves the NIC's addresses and routes to the bridge.
 
-The change is rolled back unless it is confirmed in time, so an operator whom it cuts off regains access to
-the host. The port's record is written before the kernel is changed, and holds the deadline (as time since
-boot) and the NIC's original configuration. A daemon that crashed can therefore roll back at its next start. A
+Moving a NIC can cut the operator off from the host, so the change is rolled back unless it is confirmed in
+time. The port's record is written before the kernel is changed, and holds the deadline (as time since boot)
+and the NIC's original configuration. A daemon that crashed can therefore roll back at its next start. A
 reboot undoes the change by itself.
 
 bridges/keeper.py maintains confirmed ports. kernel/devices/portmove.py makes the kernel changes.
@@ -174,7 +174,7 @@ async def _named(cluster: Cluster, name: str, interface: str, *, adding: bool) -
 
 
 def _refusal(what: str, remedy: Sequence[str]) -> Conflict:
-    """Build a Conflict from ``remedy``, which is a hint followed by lines for a file or a shell."""
+    """Build a Conflict. ``remedy[0]`` is its hint; the rest are commands or configuration lines to copy."""
     return Conflict(what, remedy[0], lines=remedy[1:])
 
 

@@ -1,7 +1,8 @@
-"""Reassigns an endpoint that was adopted after state loss (endpoints/adopt.py) to its CNI runtime.
+"""Gives an endpoint whose record was rebuilt after state loss (endpoints/adopt.py) back to its CNI runtime.
 
-The runtime's key for the endpoint was lost, so it is identified by the interface that the executable sees in
-the namespace. prevResult is not enough, because a later container may have the same address and MAC.
+The rebuilt record lacks the runtime's container id. So the endpoint is identified by the interface that the
+CNI executable finds in the namespace. prevResult is not enough, because a later container may have the same
+address and MAC.
 """
 
 import msgspec
@@ -38,8 +39,8 @@ def unclaimed(cluster: Cluster, config: Config) -> list[EndpointId]:
 async def in_use_since_start(cluster: Cluster) -> set[EndpointId]:
     """Return the endpoints whose records were loaded at start and whose containers are still running.
 
-    If the state is a backup, a record may name an earlier container although a later one is running: both
-    have the same device name if they requested the same address. Raises KernelError.
+    After a restore from a backup, such a record may name an old container while a newer one uses its device:
+    containers that request the same address get the same device name. Raises KernelError.
     """
     inherited = cluster.part(Adoption).inherited
     same = {id_: at for id_, at in cluster.attachments.items() if inherited.get(id_) == at}

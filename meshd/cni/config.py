@@ -44,8 +44,8 @@ class Code(enum.IntEnum):
     DIFFERENT = 103  # CHECK found an unexpected state
 
 
-JSON_DEPTH = 32  # enough for a delegated configuration with its prevResult
-NAME_MAX_CHARS = 255  # for a container id or configuration name; both go into one journal record
+JSON_DEPTH = 32  # nesting limit; enough for a configuration inside another plugin's, with prevResult
+NAME_MAX_CHARS = 255  # limit for a container id or configuration name, which the attachment record stores
 SHOWN_CHARS = 80  # how many characters of the input an error message quotes
 CONTAINER_ID = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]*")
 IFNAME = re.compile(r"[A-Za-z0-9_.-]{1,15}")
@@ -281,7 +281,8 @@ def wish(
         "ips": tuple(dict.fromkeys(map(_address, ips))),  # `podman network reload` repeats addresses
         "mac": _either(runtime, said, "mac", str) or args.get("MAC") or None,
         "published": tuple(dict.fromkeys(ports)),
-        # Read "allow" only from the operator's configuration, because a pod may control the arguments.
+        # "allow" relaxes the firewall, so only the operator's configuration may set it. A pod may control the
+        # runtime's arguments.
         "allow": config.raw.get("allow") or (),
         "labels": labels | (podman.labels if podman else {}),
     }
@@ -297,7 +298,7 @@ def wish(
 
 
 def _without_effect(config: Config, runtime: Mapping[str, Any], aliases: Iterable[str]) -> Iterator[str]:
-    """Yield a warning for each part of a request that meshd ignores rather than fail the container."""
+    """Yield a warning for each part of a request that meshd ignores so that the container can start."""
     for alias in aliases:
         if not names.is_name(alias):
             yield f"alias {shown(alias)} is ignored: a name has 1 to 63 letters, digits, '_', '.' and '-'"
@@ -352,7 +353,7 @@ def _aliases(said: object, config: Config) -> tuple[str, ...]:
 
 
 def _cloud_foundry_aliases(config: Config) -> tuple[str, ...]:
-    """Return the GUID of the Cloud Foundry app, which then names all of the app's instances."""
+    """Return a Cloud Foundry app's GUID as an alias, so that it resolves to all instances of the app."""
     metadata = config.raw.get("metadata")
     app = metadata.get("app_id") if isinstance(metadata, dict) else None
     return (app,) if isinstance(app, str) and app else ()

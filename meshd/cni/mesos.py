@@ -54,7 +54,7 @@ class NetworkInfo(msgspec.Struct, frozen=True):
 
     @property
     def needs_ipv6(self) -> bool:
-        """Whether the task asks for IPv6. There is no such test for IPv4, which Mesos fills in by default."""
+        """Whether the task asks for IPv6. A request for IPv4 means nothing, as Mesos adds it by default."""
         return any(each.protocol == "IPv6" for each in self.ip_addresses)
 
     def label(self, key: str) -> str:

@@ -29,7 +29,7 @@ def is_name(text: str) -> bool:
 
 
 def _nomad_names(args: Mapping[str, str]) -> list[str]:
-    """Return GROUP.JOB and JOB, followed by the Nomad namespace unless that is the default one.
+    """Return the names GROUP.JOB and JOB. Outside Nomad's default namespace, each ends in .NAMESPACE.
 
     A group's bare name is left out because unrelated jobs often have groups of the same name.
     """

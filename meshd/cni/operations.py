@@ -191,7 +191,7 @@ def _netns_path(call: CniCall) -> str:
 
 
 async def _find_or_claim(cluster: Cluster, call: CniCall, config: Config) -> EndpointId | None:
-    """Find a call's endpoint, claiming an adopted one if needed. Raises CniRefusal, Unavailable (disk)."""
+    """Find a call's endpoint, by its interface if its key was lost. Raises CniRefusal, Unavailable (disk)."""
     owner = owner_of(call, config)
     if call.link and find(cluster, owner) is None:
         await adopted.claim(cluster, call, config, str(owner), _netns_path(call))
@@ -224,7 +224,8 @@ async def _add(cluster: Cluster, call: CniCall, config: Config) -> bytes:
     wanted, warnings = await check(asked.request), [*asked.warnings]
     requested, siblings = wanted.published, _siblings(cluster, owner, call.cookie)
     if requested and (why := publish.unfit(network)) is not None:
-        # Only warn, because podman asks for the ports on each of a container's networks.
+        # Do not fail: podman requests the same ports on all of a container's networks, and another may
+        # publish them.
         warnings.append(f"ports are not published on this network: {why.what.removeprefix('published: ')}")
         requested = ()
     wanted = wanted._replace(
@@ -270,7 +271,7 @@ def _check_network(network: Network, asked: AddRequest) -> None:
 
 
 async def _is_here(cluster: Cluster, id_: EndpointId, seen: inside.ContainerState, cookie: int) -> bool:
-    """Return whether an endpoint is the interface seen in the namespace, or its link is still on the host."""
+    """Return whether an endpoint's interface is in the namespace ``cookie``, or waits to be moved there."""
     endpoint, attachment = cluster.endpoints.get(id_), cluster.attachments[id_]
     if endpoint is None or (attachment.netns_cookie, attachment.boot_id) != (cookie, cluster.boot_id):
         return False
@@ -286,7 +287,7 @@ def _default_metric(found: Attached, asked: AddRequest) -> tuple[int | None, boo
         # at least 1, because the kernel turns an IPv6 metric of 0 into 1024
         return max(podman.metric, 1), False
     # If this network cannot publish the ports, another network does. That one must have the preferred default
-    # route, so that replies leave where the requests arrived.
+    # route, so that replies leave through the interface on which the requests arrived.
     ports_elsewhere = asked.request.published and publish.unfit(networks.facts(found.network))
     if ifname != routes.PRIMARY or ports_elsewhere:
         return routes.secondary_metric(ifname), False
@@ -316,7 +317,7 @@ def _plumbing(
         for each in (asked.netavark.routes if asked.netavark else ())
     ]
     ranked += static
-    # With source routing, replies use the interface's own table, so it needs the static routes too.
+    # With source routing, replies are routed by the interface's own table, so copy the static routes there.
     own_ways = [way for way in plumb.ways if way.ifname == plumb.ifname]
     copies = [route._replace(table=way.table) for way in own_ways[:1] for route in static]
     created_there = found.created and call.pid and host_if != plumb.link
@@ -370,7 +371,7 @@ async def _collect(cluster: Cluster, _call: CniCall, config: Config) -> bytes:
     # containers that the runtime still has, but whose records were lost
     unknown = kept - _of_config(cluster, config).keys()
     spared = await adopted.in_use_since_start(cluster) if unknown else set()
-    # List again, because endpoints may have changed during the kernel query.
+    # Call _of_config again, because endpoints may have changed while the kernel was being queried.
     stale = [id_ for of, id_ in _of_config(cluster, config).items() if of not in kept and id_ not in spared]
     try:
         await detach_all_ahead(cluster, stale)

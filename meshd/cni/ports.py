@@ -1,7 +1,8 @@
 """Decides which of a container's endpoints publishes its ports.
 
-podman asks for all ports on each of a container's networks, in random order. A port can lead to one address
-only, so it goes to the endpoint with the lowest interface number, whichever was attached first.
+podman asks for all ports on each of a container's networks, in random order. A host port can forward to only
+one address. So regardless of that order, the endpoint with the lowest interface number gets the ports: eth0
+rather than eth1.
 """
 
 from collections.abc import Sequence

@@ -1,7 +1,7 @@
 """The protocol between the CNI executable (cli/meshcni/plugin.py) and the daemon.
 
-A record is a tag byte, a four-byte big-endian length, and the value. JSON is not used because importing an
-encoder would slow the executable's start.
+A message is a sequence of fields, called records here. Each is a tag byte, a four-byte big-endian length, and
+the value. JSON is not used because importing an encoder would slow the executable's start.
 """
 
 import os
@@ -43,8 +43,8 @@ class CniCall(msgspec.Struct, frozen=True):
     # The pid of the executable, which waits inside the network namespace. It is 0 if the executable is in
     # another PID namespace than the daemon.
     pid: int = 0
-    looks: bool = False  # whether the executable can find out which sockets hold ports for this container
-    sockets: Set[int] = frozenset()  # inodes of the sockets that hold ports for this container
+    looks: bool = False  # whether the executable offers to identify the sockets for ``sockets``
+    sockets: Set[int] = frozenset()  # inodes of sockets by which the runtime reserves the container's ports
 
 
 def _records(body: bytes) -> Iterator[tuple[bytes, bytes]]:
@@ -91,8 +91,8 @@ def done(
 ) -> bytes:
     """Build a success response. The executable runs ``steps`` and then prints ``output`` to stdout.
 
-    If a step fails and ``created`` is set, the executable has the endpoint deleted. ``warnings`` go to
-    stderr; an older executable skips them.
+    If a step fails and ``created`` is set, the executable asks the daemon to delete the endpoint.
+    ``warnings`` go to stderr; an older executable skips them.
     """
     existed = [] if created else [(b"n", b"")]
     lines = [(b"w", _line(warning).encode()) for warning in warnings]
@@ -114,7 +114,7 @@ def recheck() -> bytes:
 
 
 def whose(inodes: Iterable[int]) -> bytes:
-    """Ask the executable which of these conflicting sockets the runtime holds for this container."""
+    """Ask the executable which of these sockets the runtime has bound to reserve this container's ports."""
     return _write([(b"s", b",".join(b"%d" % inode for inode in inodes))])
 
 

@@ -33,9 +33,9 @@ def delete_stale_rules(before: Sequence[Way], after: Sequence[Way]) -> list[Step
 
 
 def below_own_routes(ways: Sequence[Way]) -> list[Way]:
-    """Return the source routing without the rules that take precedence over the main table's routes.
+    """Return the source routing without the rules (priority SERVERS) that override specific routes.
 
-    It then overrides only default routes, which is safe even if the container never gets a second network.
+    The remaining rules only override default routes, which is harmless if no second network is ever attached.
     """
     return [
         msgspec.structs.replace(way, rules=[rule for rule in way.rules if rule.priority != SERVERS])
@@ -44,7 +44,7 @@ def below_own_routes(ways: Sequence[Way]) -> list[Way]:
 
 
 def rank(ifname: str) -> int:
-    """Return an interface's place among those of its container: the number that ends its name, if any."""
+    """Return an interface's sort position: 1 for eth1, or a large hash if its name ends in no number."""
     if number := re.search(r"\d{1,4}$", ifname):
         return int(number[0])
     return UNNUMBERED_RANKS[zlib.crc32(ifname.encode()) % len(UNNUMBERED_RANKS)]

@@ -2,8 +2,8 @@
 
 Docker sends a network's options only when it creates the network, so the mapping is stored on this host's
 disk. With ``-o network=NAME``, the Docker network maps to that network. Otherwise it maps to the network with
-the same subnets, which is created if no host has done so yet. If two hosts create one concurrently, both use
-the one with the lower id once they know of both.
+the same subnets, which is created if no host has done so yet. If two hosts create such a network
+concurrently, both use the network with the lower id once they have heard of each other's.
 
 This module never calls Docker, because Docker is blocked waiting for the answer.
 """
@@ -43,7 +43,7 @@ OWNER = "docker"
 
 
 def owner(docker_network: str, docker_endpoint: str = "") -> str:
-    """Return the Attachment.owner of a Docker endpoint, or the prefix shared by a network's endpoints."""
+    """Return a Docker endpoint's Attachment.owner. Without an endpoint, return the prefix for its network."""
     return f"{OWNER}/{docker_network}/{docker_endpoint}"
 
 
@@ -305,6 +305,7 @@ async def _remove(cluster: Cluster, binding: DockerNetwork) -> None:
     if item is None or LABEL not in networks.facts(item).labels:
         return
     if all(_already(cluster, other.docker_id) != item for other in _all_bound(cluster)):
-        # This fails if other hosts have endpoints on it. The last Docker engine to delete it removes it.
+        # This fails while other hosts have endpoints on the network. It is then removed by the last host on
+        # which the Docker network is deleted.
         with suppress(MeshdError):
             await remove_network(cluster, item.id.hex())

@@ -41,10 +41,10 @@ def interpret(given: Mapping[str, str], networks: Mapping[EndpointId, Network]) 
 
 
 def _place(declaration: Declaration, networks: Mapping[EndpointId, Network]) -> dict[EndpointId, Declaration]:
-    """Choose the endpoints whose networks get the service. Raises BadRequest.
+    """Choose the endpoints on whose networks a container's service label takes effect. Raises BadRequest.
 
-    A host port can forward to only one network. So the service's ports are published on the first network by
-    name, preferring those that are not internal.
+    A host port can forward to only one network. So the service's ports are published only on the
+    alphabetically first network, preferring networks that are not internal.
     """
     ids = [id_ for id_, network in networks.items() if declaration.network in ("", network.name)]
     if not ids:

@@ -2,10 +2,10 @@
 
 Docker 29 passes the container's name to the IPAM driver (ipam.py), but neither aliases nor later renames.
 
-Access to the engine's socket is equivalent to root, so the network-facing daemon does not have it. A separate
-program reads the names (namesender.py). systemd starts it when the daemon connects to its socket, which
-happens at the first Docker endpoint. With [docker] names, the daemon reads the names itself. A driver call
-never waits for the engine, because the engine is waiting for the driver.
+Access to Docker's socket is equivalent to root, so the network-facing daemon does not have it. A separate
+program reads the names (namesender.py). When the first Docker endpoint appears, the daemon connects to that
+program's socket, and systemd starts it. If the setting [docker] names is on, the daemon reads the names
+itself. A driver call never waits for the names, because Docker is blocked until the driver answers.
 """
 
 import contextlib
@@ -60,7 +60,7 @@ class ContainerNames:
             await trio.sleep_until(wakeups.after(RETRY_S))
 
     def _trouble(self, error: Exception) -> None:
-        """Raise an alarm if access to the socket is denied. Other errors are temporary and only logged."""
+        """Raise an alarm if access to Docker's socket is denied. Other errors are temporary: log them."""
         settings = self._cluster.settings.docker
         if settings.names and isinstance(error, OSError) and error.errno in (errno.EACCES, errno.EPERM):
             self._cluster.alarms.report(

@@ -27,12 +27,12 @@ UNVERIFIED = "its labels are ignored, because Docker does not report its image's
 
 
 def may_be_dockers(attachment: Attachment) -> bool:
-    """Return whether an endpoint belongs to Docker, or to an unknown runtime because the state was lost."""
+    """Return whether an endpoint is Docker's, or was rebuilt after state loss and has no known runtime."""
     return attachment.owner.startswith(f"{OWNER}/") or is_recovered(attachment)
 
 
 class Describer:
-    """Applies the descriptions of containers, and reports labels that have no effect."""
+    """Copies Docker's information about containers to their endpoints, and reports labels without effect."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
@@ -96,7 +96,7 @@ class Describer:
 
 
 def _updated(called: ContainerFacts, known: Labels | None, service: str, endpoint: Endpoint) -> Endpoint:
-    """Return the endpoint as Docker describes it. ``known`` is its labels, or None if they are unknown."""
+    """Return the endpoint updated with Docker's information. If ``known`` is None, its labels are kept."""
     name = called.name or endpoint.name
     aliases = dict.fromkeys((service, *called.aliases)) if service not in ("", name) else called.aliases
     return msgspec.structs.replace(

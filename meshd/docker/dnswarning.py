@@ -1,8 +1,9 @@
 """Warns when Docker 28 or later starts a container that will not find the cluster's names.
 
-From version 28 on, Docker's embedded DNS server asks inherited resolvers from the host's network namespace,
-where meshd cannot tell which container is asking. Only resolvers from `--dns` or daemon.json are still asked
-from the container. A driver cannot set them, but CreateEndpoint shows whether they are set.
+By default a container inherits the host's resolvers. From version 28 on, Docker's embedded DNS server queries
+those from the host's network namespace, where meshd cannot tell which container is asking. Only resolvers set
+by `--dns` or daemon.json are still queried from inside the container. A driver cannot set resolvers, but the
+CreateEndpoint request shows whether any are set.
 """
 
 import structlog
@@ -27,7 +28,7 @@ class DnsWarning:
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
-        self._version = 0  # Docker's major version, 0 until a call or the engine reveals it
+        self._version = 0  # Docker's major version, or 0 while it is unknown
         # The endpoints whose container inherits the host's resolvers, and whether each was logged yet.
         self._logged: dict[EndpointId, bool] = {}
 
@@ -40,7 +41,7 @@ class DnsWarning:
         self._logged.setdefault(endpoint, False)
 
     def review(self) -> None:
-        """Log new cases, and raise or clear the alarm."""
+        """Log each newly affected container, and raise or clear the alarm."""
         endpoints = self._cluster.endpoints
         self._logged = {id_: logged for id_, logged in self._logged.items() if id_ in endpoints}
         if self._version < FIRST_AFFECTED or not self._logged:

@@ -56,7 +56,7 @@ ENDPOINT_OPTIONS = ("name", "alias", "allow", f"{labels.OPTION_PREFIX}KEY")
 
 
 async def activate(cluster: Cluster, _ask: cnm.Empty) -> dict[str, object]:
-    """List the plugin's drivers. dockerd calls this when it starts, so free its old address reservations."""
+    """List the plugin's drivers. This call means that dockerd has started, so free its old reservations."""
     reserved.expire(cluster, math.inf)
     return {"Implements": ["NetworkDriver", "IpamDriver"]}
 
@@ -94,7 +94,6 @@ def _wanted(ask: cnm.CreateNetwork) -> CreateArguments:
 
 
 def _bare(text: str) -> str:
-    """Strip the prefix length from an address."""
     return text.partition("/")[0]
 
 
@@ -208,14 +207,14 @@ def _explained(tables: Tables, ask: cnm.CreateEndpoint, error: InUse) -> InUse:
 async def delete_endpoint(cluster: Cluster, ask: cnm.OfEndpoint) -> cnm.Empty:
     """Detach an endpoint.
 
-    Returns once the change is on disk, because deleting the link takes the kernel tens of milliseconds.
+    Returns once the tombstone is on disk, without waiting tens of milliseconds for the link to be deleted.
     """
     id_ = docker.endpoint_of(cluster, ask.NetworkID, ask.EndpointID)
     if id_ is None:
         return cnm.Empty() if await _release_put_back(cluster, ask.NetworkID) else cnm.UNCHANGED
     await detach_ahead(cluster, id_)
-    # Unmark the endpoint only after success. If detaching fails, Docker forgets the endpoint, and the
-    # periodic job needs the mark to release it.
+    # Remove the endpoint from ``left`` only after a successful detach. If the detach fails, Docker does not
+    # retry, and abandoned.py needs that entry to release the endpoint.
     cluster.locks.left.discard(id_)
     cluster.part(ContainerNames).dns_warning.review()
     return cnm.Empty()
@@ -224,8 +223,8 @@ async def delete_endpoint(cluster: Cluster, ask: cnm.OfEndpoint) -> cnm.Empty:
 async def _release_put_back(cluster: Cluster, docker_network: str) -> bool:
     """Release endpoints whose Docker id is unknown, once Docker has moved their device back to the host.
 
-    Adopted endpoints have no Docker id, and those from a restored backup may have an earlier container's.
-    Returns whether any was released.
+    An endpoint that was rebuilt from the kernel has no Docker id, and one that was restored from a backup may
+    have the id of an earlier container. Returns whether any endpoint was released.
     """
     mine, inherited = docker.owner(docker_network), cluster.part(Adoption).inherited
     peers = {
@@ -297,8 +296,8 @@ def _routes_name_server(cluster: Cluster, id_: EndpointId) -> bool:
 def _nominal_gateway(network: Network, endpoint: Endpoint, default: str) -> str:
     """Return a placeholder gateway for ipvlan l3 and l3s, where the kernel never resolves a next hop.
 
-    A default route without a gateway would not do: Docker picks one gateway among a container's networks, but
-    fails if a network adds a second default route as a static route.
+    Without a gateway, the default route would have to be a static route, and Docker fails if that is the
+    container's second default route. If several networks offer a gateway instead, Docker simply picks one.
     """
     mine = [ip for ip in map(ipaddress.ip_address, endpoint.ips) if ip in ipaddress.ip_network(default)]
     around = (each for each in network.subnets if any(ip in ipaddress.ip_network(each.cidr) for ip in mine))

@@ -37,7 +37,7 @@ COMPOSE_SERVICE = "com.docker.compose.service"
 COMPOSE_LABELS = (COMPOSE_SERVICE, "com.docker.compose.project")
 COMPOSE_ONE_OFF = "com.docker.compose.oneoff"  # "True" on the containers of `docker compose run`
 COMPOSE_HASH = "com.docker.compose.config-hash"  # Compose sets it on containers, but not on images
-# These only bound the size of one container's description. The daemon applies lower limits of its own.
+# Limits on the labels passed on for one container. The daemon later applies stricter ones.
 LABELS_MAX, LABEL_MAX_CHARS = 64, 1024
 HEALTH = (Health.STARTING, Health.HEALTHY, Health.UNHEALTHY)
 SIGRTMIN = 34  # Docker's number for SIGRTMIN, which may differ from that of this host's libc
@@ -50,7 +50,8 @@ class ContainerFacts(msgspec.Struct, frozen=True, omit_defaults=True):
     name: str = ""  # "" if the endpoint keeps its current name
     aliases: tuple[str, ...] = ()
     docker: int = 0  # the engine's major version, 0 if unknown
-    # The container's own labels that concern meshd. None if they cannot be told apart from its image's.
+    # The labels for meshd that were set on the container rather than inherited from its image. None if the
+    # image's labels could not be read.
     labels: dict[str, str] | None = {}
     health: str = ""  # a value of readiness.Health
     mac: str = ""  # identifies an endpoint whose Docker id was lost with meshd's state
@@ -61,7 +62,7 @@ class Plugged(msgspec.Struct, frozen=True):
 
     EndpointID: str = ""
     Aliases: list[str] | None = None
-    # From Docker 25 on. Later engines list the hostname and short id only here.
+    # Exists from Docker 25 on. Later versions list the hostname and short id here, but not in ``Aliases``.
     DNSNames: list[str] | None = None
     DriverOpts: dict[str, str] | None = None
     MacAddress: str = ""
@@ -148,7 +149,7 @@ class _Running(NamedTuple):
     stop_signal: int = signal.SIGTERM
 
     def signalled(self, number: str) -> list[ContainerFacts]:
-        """Return the endpoints as stopping if the signal with this number stops the container, else []."""
+        """If this signal stops the container, return its endpoints marked STOPPING. Otherwise return []."""
         if number not in (f"{self.stop_signal:d}", f"{signal.SIGKILL:d}"):
             return []
         return [msgspec.structs.replace(each, health=Health.STOPPING) for each in self.endpoints]
@@ -174,8 +175,8 @@ async def follow(path: str) -> AsyncGenerator[list[ContainerFacts], None]:
                 event = msgspec.json.decode(line, type=Event)
                 if event.Action == "die":
                     running.pop(event.container, None)
-                # Report the signal without inspecting the container: until its endpoints count as stopping,
-                # services still send it requests, which are lost.
+                # Mark the endpoints as stopping at once, without the delay of inspecting the container. Until
+                # they are marked, services keep sending it requests, which are lost.
                 elif event.Action == "kill":
                     if event.container in running:
                         yield running[event.container].signalled(event.Actor.Attributes.get("signal", ""))
@@ -209,7 +210,7 @@ async def _inspect(path: str, container: str, version: int) -> _Running:
 async def _own_labels(path: str, container: Container) -> dict[str, str] | None:
     """Return a container's meshd labels, except those from its image. None if the image cannot be read.
 
-    An image's labels are chosen by its publisher, who must not be able to join a service or pass a policy.
+    Otherwise an image's author could use labels to join a service, or to get past a network policy.
     """
     labels = container.Config.Labels or {}
     if COMPOSE_HASH not in labels and not any(key.startswith(LABEL_PREFIX) for key in labels):
@@ -220,8 +221,8 @@ async def _own_labels(path: str, container: Container) -> dict[str, str] | None:
         return None
     inherited = (image.Config.Labels if image.Config else None) or {}
     own = {key: value for key, value in labels.items() if inherited.get(key) != value}
-    # Compose's labels cannot be filtered like that, because an image that Compose built has them too. Accept
-    # them if the container has its own COMPOSE_HASH label.
+    # Compose's labels count even if the image has them too, as images built by Compose do. But they count
+    # only if Compose created the container, which its COMPOSE_HASH label shows.
     found = {key: labels[key] for key in (*COMPOSE_LABELS, COMPOSE_ONE_OFF) if key in labels}
     found = found if COMPOSE_HASH in own else {}
     found |= {key: value for key, value in own.items() if key.startswith(LABEL_PREFIX)}
@@ -276,7 +277,6 @@ class _Exchange:
         return int(version[1]) if version else 0
 
     async def body(self) -> bytes:
-        """Read the whole response body."""
         found = bytearray()
         while isinstance(event := await self._event(), h11.Data):
             found += event.data

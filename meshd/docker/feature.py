@@ -1,4 +1,4 @@
-"""Docker: container names, and the engine's networks. daemon.py starts and stops the plugin's server."""
+"""Docker: follows container names and syncs Docker's networks. daemon.py runs the plugin's server."""
 
 from collections.abc import Callable
 

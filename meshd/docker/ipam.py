@@ -3,8 +3,9 @@
 A pool is one subnet of a network. Its addresses come from the same allocator as those of attach, so they are
 unique across all engines in the cluster.
 
-Pools are not stored, because the id holds everything: ``NETWORK|SUBNET|RANGE``. NETWORK is a hex id, or empty
-to mean the network that has the subnet, since Docker requests the pool before it creates the network.
+Pools are not stored, because a pool's id holds everything: ``NETWORK|SUBNET|RANGE``. NETWORK is a network's
+id in hex. It may be empty, which means whichever network has SUBNET: Docker requests the pool before it
+creates the network.
 """
 
 import ipaddress
@@ -55,8 +56,8 @@ class Pool(NamedTuple):
     async def item(self, cluster: Cluster) -> Item | None:
         """Return the pool's network, or None if no network has the subnet yet.
 
-        A missing network that was created for Docker is recreated. Raises NotFound if another network was
-        removed.
+        A missing network is recreated if it had been created for Docker. Raises NotFound if the pool's id
+        names a network that was removed.
         """
         if not self.network:
             return await binding.ensure_subnet(cluster, str(self.subnet))
@@ -128,14 +129,14 @@ async def request_address(cluster: Cluster, ask: cnm.RequestAddress) -> dict[str
     length = pool.subnet.prefixlen
     if gateway:
         given = _as_gateway(item, pool.subnet, wanted)
-    # an --aux-address of a network that does not exist yet; it will be created without that address
+    # Docker asks for an --aux-address before it creates the network. The new network will exclude it.
     elif item is None:
         if wanted is None:
             hint = "remove this network with docker network rm, then recreate it"
             raise NotFound(f"no network has subnet {pool.subnet}", hint)
         given = wanted
     elif wanted is not None and Layout.of(item).why_reserved(wanted.packed) == EXCLUDED:
-        given = wanted  # an --aux-address that was excluded when another engine created the network
+        given = wanted  # an --aux-address; the host that created the network has already excluded it
     else:
         want = None if wanted is None else wanted.packed
         if want is not None:
@@ -194,16 +195,16 @@ async def _give_up(cluster: Cluster, item: Item, ip: bytes) -> None:
             continue
         link = attachment.host_if
         if link.startswith(names.CONTAINER_DEVICE) and id_ not in cluster.locks.left:
-            continue  # the device is in the container's namespace, which is too slow to search
+            continue  # a macvlan or ipvlan is inside the container, where looking for it is too slow
         there = await cluster.reconciler.in_kernel_thread(cluster.kernel.links_exist, [link])
         if link not in there or id_ in cluster.locks.left:
             await detach(cluster, id_, force=True)
 
 
 async def release_address(cluster: Cluster, ask: cnm.ReleaseAddress) -> None:
-    """Free an address, and detach a stale endpoint that still has it (Docker deletes endpoints first).
+    """Free an address, and detach any stale endpoint that Docker failed to delete and that still has it.
 
-    If the request names no pool, meshd's network driver chose the address, and freed it with its endpoint.
+    A request without a pool is ignored: meshd's network driver chose that address, and has already freed it.
     """
     if not ask.PoolID:
         return

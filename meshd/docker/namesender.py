@@ -1,8 +1,9 @@
 """The program behind meshd-docker-names@.service, which sends Docker's container names to the daemon.
 
 It runs as root, because querying the engine needs that, and it accepts no input. It writes one line of JSON
-per container and exits when its connection closes. SupplementaryGroups=docker for the daemon would need less
-code, but would make the daemon equivalent to root, and its unit would not start on hosts without that group.
+per container and exits when its connection closes. Putting the daemon into the docker group would need less
+code. But that would make the daemon equivalent to root, and meshd.service would not start on hosts without
+that group.
 """
 
 import contextlib
@@ -17,12 +18,12 @@ RETRY_S = 5.0
 
 
 def main(engines: str) -> None:
-    """Send the names from the engine socket ``engines`` to the socket on stdin, until that closes."""
+    """Send container names from Docker's socket at ``engines`` to the daemon, whose connection is stdin."""
     trio.run(send, engines, socket.socket(fileno=0))
 
 
 async def send(engines: str, to: socket.socket) -> None:
-    """Send the names to the connected socket ``to``, and close it at the end."""
+    """Send container names from Docker's socket at ``engines`` over ``to``, until the daemon disconnects."""
     async with (
         trio.SocketStream(trio.socket.from_stdlib_socket(to)) as stream,
         trio.open_nursery() as nursery,

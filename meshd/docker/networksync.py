@@ -20,8 +20,8 @@ from meshd.state.store import Change
 SOCKET = "docker-sync.sock"
 RECHECK_S = 300.0  # interval of the periodic sync, which finds unseen changes such as a new Docker install
 RETRY_S = (5.0, 60.0)  # the delay after a failure doubles from the first value to the second
-# Time limit for the command, equal to RuntimeMaxSec= in its unit. It is long because at boot the command
-# waits until Docker has started.
+# Time limit for `meshctl docker sync`, equal to RuntimeMaxSec= in meshd-docker-sync@.service. It is long
+# because at boot the command waits until Docker has started.
 ANSWER_S = 300.0
 OUTPUT_MAX_BYTES = 1 << 20
 
@@ -43,7 +43,7 @@ class NetworkSync:
         self.start_if_due()
 
     def docker_changed(self, change: Change) -> None:
-        """Schedule a sync if Docker has deleted a network, unless the running sync may have deleted it."""
+        """Schedule a sync if a Docker network was deleted, unless a sync is running and may be the cause."""
         if change.item is None and not self._running:
             self._due = 0.0
 
@@ -98,7 +98,7 @@ class NetworkSync:
 
 
 def _problem(output: bytes) -> Alarm | None:
-    """Return the alarm for the command's output, or None if it succeeded."""
+    """Return an alarm if the output of `meshctl docker sync` shows a failure, otherwise None."""
     lines = output.decode(errors="replace").splitlines()
     errors = [line.removeprefix("error: ") for line in lines if line.startswith("error: ")]
     if errors:

@@ -1,7 +1,7 @@
 """Dispatches and authorises the methods of Docker's plugin protocol.
 
-An error is returned as one sentence with status 200, because dockerd prefixes any other response with the
-method's name.
+An error is returned as one sentence with HTTP status 200. With any other status, dockerd would put the
+method's name in front of the message.
 """
 
 from collections.abc import Awaitable, Callable
@@ -76,7 +76,8 @@ class PoolsAsked:
     """Detects Docker requesting the same pool in an endless loop.
 
     Without --subnet, Docker repeats the request until it gets a pool that overlaps none of the host's routes
-    or name servers. That never happens if the named network's subnet does overlap.
+    or name servers. meshd always answers with the named network's subnet, so the loop never ends if that
+    subnet overlaps one.
     """
 
     def __init__(self) -> None:

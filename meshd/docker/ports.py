@@ -1,8 +1,8 @@
 """Docker's calls that publish a container's ports, and that withdraw them.
 
-Docker makes them for the network that is the container's gateway. From version 28 on, a container can have
-one gateway for IPv4 and another for IPv6. Docker then asks both networks for all ports, and each publishes
-them in its own family.
+Docker makes these calls only for the network that provides the container's default gateway. From version 28
+on, one network can provide it for IPv4 and another for IPv6. Docker then asks both networks for all ports,
+and each publishes them in its own IP family.
 """
 
 from collections.abc import Iterable
@@ -45,7 +45,7 @@ async def program(cluster: Cluster, ask: cnm.External) -> cnm.Empty:
 
 
 async def revoke(cluster: Cluster, ask: cnm.OfEndpoint) -> cnm.Empty:
-    """Stop publishing on this endpoint. If the container has a second gateway, the ports move there."""
+    """Unpublish an endpoint's ports, or move them to the container's endpoint for the other IP family."""
     id_ = docker.endpoint_of(cluster, ask.NetworkID, ask.EndpointID)
     if id_ is None or id_ not in cluster.endpoints or not cluster.endpoints[id_].published:
         return cnm.UNCHANGED
@@ -75,7 +75,7 @@ def _in_family(ports: Iterable[Publication], family: int) -> list[Publication]:
 
 
 def _port(said: cnm.Binding) -> publish.Choice:
-    """Read one -p. Raises BadRequest."""
+    """Parse one -p (--publish) option. Raises BadRequest."""
     protocol = publish.PROTOCOL_NAMES.get(said.Proto)
     if protocol is None:
         raise BadRequest(f"-p: protocol {said.Proto} is not one of tcp, udp, sctp")

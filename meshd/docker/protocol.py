@@ -99,7 +99,7 @@ class RequestPool(msgspec.Struct, frozen=True):
     Pool: Text = ""  # --subnet
     SubPool: Text = ""  # --ip-range
     Options: Strings | None = None  # --ipam-opt
-    V6: bool = False  # the family, if the driver chooses the subnet
+    V6: bool = False  # whether to choose an IPv6 subnet, if ``Pool`` is empty
 
 
 class RequestAddress(msgspec.Struct, frozen=True):
@@ -135,7 +135,7 @@ DOCKERS_OWN = "com.docker."
 
 
 class CreatedEndpoint(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The response to CreateEndpoint. Docker rejects it if it sets a field that the request had set."""
+    """The response to CreateEndpoint. Docker rejects an address or MAC that its request already specified."""
 
     Interface: Addresses
 

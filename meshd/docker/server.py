@@ -19,7 +19,7 @@ from meshd.runtime.watchdog import Loop
 
 log = structlog.get_logger("meshd.api")
 
-# fits a request with PUBLISHED_PORTS_MAX ports, each listed twice at up to 200 bytes
+# Large enough for PUBLISHED_PORTS_MAX ports: a request lists each port twice, at up to 200 bytes a time.
 BODY_MAX_BYTES = 8 << 20
 CONNECTIONS = 512  # after a boot, dockerd starts 128 containers per core at once
 RETRY_S = 30.0  # interval for checking whether Docker has created its plugin directory
@@ -56,7 +56,7 @@ class DockerServer:
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Serve on the socket from systemd, or else at ``path`` once Docker has created its directory.
 
-        The task counts as started when it is serving, or has found that it cannot serve yet.
+        ``task_status.started()`` is called once the server is serving, or has found that it cannot serve yet.
         """
         standing = self._stand()
         if standing is None:
@@ -78,7 +78,8 @@ class DockerServer:
             if not self._passed and not Path(self._path).parent.is_dir():
                 return None
             standing = stand(self._path, DOCKER_MODE, None, self._passed)
-        except (MeshdError, PermissionError) as error:  # if dockerd created /run/docker, only root may use it
+        # PermissionError: if dockerd created /run/docker, only root may access that directory.
+        except (MeshdError, PermissionError) as error:
             why = error.what if isinstance(error, MeshdError) else f"{self._path}: {error.strerror}"
             self._troubled(f"cannot serve the Docker plugin socket: {why}")
             return None

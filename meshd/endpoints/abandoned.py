@@ -1,4 +1,4 @@
-"""Releases endpoints whose caller disappeared without moving the veth peer out of the host's namespace."""
+"""Releases the endpoints of unfinished attaches: nobody moved the veth's container end into the container."""
 
 from meshd.config import VANISHED_GRACE_S
 from meshd.endpoints.detach import release_vanished

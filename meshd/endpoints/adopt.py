@@ -1,13 +1,13 @@
 """Adopts running containers whose records are missing because this host's state was lost or restored.
 
-The kernel is read once at start-up, before the reconciler changes it (plan/recovered.py). Records that no
-other host can have are written at once. The rest wait until this host is in sync, because a peer may have the
-original record, which includes the name. Until then, nothing is deleted and no address is allocated.
+To adopt a container is to rebuild its records from its devices, which the daemon reads once at start-up,
+before the reconciler changes them (plan/recovered.py). Records that no other host can have are written at
+once. The rest wait until this host is in sync, because a peer may have the original record, which includes
+the name. Until then, the daemon deletes no devices and allocates no addresses.
 
-An endpoint is not adopted if a record contradicts it: its tombstone, or another endpoint with the same
-address. However, tombstones are ignored if this host's state may have been restored from a backup. If other
-hosts may know a missing network or subnet, its record is not rebuilt, but its devices are kept while its
-containers run.
+An endpoint is not adopted if it has a tombstone, or if another endpoint has its address. However, tombstones
+are ignored if this host's state may have been restored from a backup. A missing network or subnet is not
+rebuilt if other hosts may know it, but its devices are kept while its containers run.
 
 takeover.py writes each endpoint's records, and adoption_alarms.py reports to the operator.
 """
@@ -108,7 +108,7 @@ async def adopt(cluster: Cluster) -> None:
 
 
 def adopt_no_more(cluster: Cluster) -> None:
-    """Stop adopting endpoints and preserving networks, because this host is leaving the cluster."""
+    """Stop adopting endpoints and sparing unrecorded networks' devices, because this host is leaving."""
     cluster.part(Adoption).waiting.clear()
     cluster.keep((), encrypted=False)
 
@@ -139,7 +139,7 @@ async def _decide(cluster: Cluster, *, in_sync: bool) -> None:
 
 
 def _lacks_subnet(network: Network, found: RunningEndpoint) -> bool:
-    """Return whether an endpoint is in a subnet that this record of its network does not have yet."""
+    """Return whether a running endpoint's subnet is still missing from the record ``network``."""
     if found.parent_index or not found.ips:  # on a LAN, a container may have given itself any address
         return False
     return not any(
@@ -152,10 +152,9 @@ def _has_ended(item: Item | None) -> bool:
 
 
 async def _drop_ended(cluster: Cluster) -> None:
-    """Stop waiting for containers that have exited.
+    """Remove containers that have exited from the endpoints that await adoption.
 
-    If a network has no record, stop waiting for the host's own endpoint on it once its last container has
-    exited.
+    Also remove the host's own endpoint on a network that has no record, once that network has no containers.
     """
     ask, waiting = cluster.reconciler.in_kernel_thread, cluster.part(Adoption).waiting
     for each in [*waiting.values()]:
@@ -168,7 +167,7 @@ async def _drop_ended(cluster: Cluster) -> None:
 
 
 async def _release_ended(cluster: Cluster) -> None:
-    """Release endpoints whose device is gone: those awaiting adoption may use their addresses and ports."""
+    """Release endpoints whose device is gone: a container to be adopted may use their address or ports."""
     ends = {id_: (names.veth(id_), 0) for id_ in lost(cluster)}
     for id_, at in cluster.attachments.items():
         ends[id_] = at.host_if, at.parent_index if at.boot_id == cluster.boot_id else 0
@@ -185,7 +184,7 @@ def _starts(cluster: Cluster) -> set[bytes]:
 
 
 def _candidates(cluster: Cluster) -> Iterator[tuple[str, Item]]:
-    """Yield (device, record) for each record or tombstone whose id matches a waiting endpoint's device."""
+    """Yield (device name, record) for each record or tombstone that matches an endpoint awaiting adoption."""
     devices = {
         (each.network, each.id[:ID_START]): each.device for each in cluster.part(Adoption).waiting.values()
     }
@@ -198,7 +197,7 @@ def _candidates(cluster: Cluster) -> Iterator[tuple[str, Item]]:
 
 
 def _records(cluster: Cluster) -> dict[str, Item]:
-    """Return the applicable record of each waiting endpoint, by device. A live record beats a tombstone."""
+    """Map the devices that await adoption to their endpoints' records. A live record beats a tombstone."""
     found, outdated = dict[str, Item](), cluster.part(Adoption).outdated
     for device, item in _candidates(cluster):
         if outdated.get(item.id) != item.version and (device not in found or not item.dead):
@@ -212,7 +211,7 @@ async def _settle_lost(cluster: Cluster) -> None:
     for id_ in lost(cluster):
         there = await ask(cluster.kernel.links_exist, [names.veth(id_)])
         body = cluster.endpoints.get(id_)
-        # the endpoint may still be running as a macvlan, which has no device in the host's namespace
+        # Without the network's record, a missing veth proves nothing: the endpoint may be a macvlan.
         if body is None or (body.network in cluster.kept and not there):
             continue
         twins = [each for each in cluster.attachments if each[:ID_START] == id_[:ID_START]]
@@ -220,7 +219,7 @@ async def _settle_lost(cluster: Cluster) -> None:
             found = RunningEndpoint(id_, body.network, names.veth(id_), body.ifname, body.mac, body.ips)
             await take_over(cluster, found, item_of(cluster, id_))
             continue
-        # the same device was adopted under a new id before a peer supplied the original record
+        # A twin is the same device, adopted under a new id before a peer supplied the original record.
         for twin in twins:
             await amend.rename(cluster, twin, body.name, body.aliases)
         log.info("endpoint released: no trace of it on this host", endpoint=text_id(id_))

@@ -13,12 +13,12 @@ class Adoption:
         self.networks: dict[NetworkId, Network] = {}  # networks as reconstructed from the kernel
         self.encrypted: set[NetworkId] = set()
         """The encrypted networks, recognised by a VXLAN device that sends through the WireGuard tunnel."""
-        self.knew_others = False  # whether the kernel's state refers to other hosts
+        self.knew_others = False  # whether the kernel's entries show that the cluster had other hosts
         self.written: list[bytes] = []
         """Ids of the adopted networks and endpoints, which may lack their original names."""
         self.lost_state = False  # whether this daemon has learnt that its state was incomplete
         self.may_be_old = False
-        """Whether the state on disk may be an old backup: run_dir had no second copy to check it against."""
+        """Whether the state on disk may be an old backup, because run_dir had no copy to compare it with."""
         self.outdated: dict[EndpointId, Version] = {}
         """If ``may_be_old`` is set, the versions of the stored tombstones that match running endpoints.
 

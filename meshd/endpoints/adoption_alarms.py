@@ -1,4 +1,4 @@
-"""Alarms about adoption after state loss (adopt.py): pending adoptions, lost names, cut-off containers."""
+"""Alarms about rebuilding lost records (adopt.py): delays, lost names and disconnected containers."""
 
 from collections.abc import Mapping, Sequence
 

@@ -55,9 +55,9 @@ async def publish_ports(
 
 
 async def redistribute_ports(cluster: Cluster, ports: Mapping[EndpointId, Sequence[Publication]]) -> None:
-    """Replace the published ports of one container's endpoints in a single journal record.
+    """Replace the published ports of one container's endpoints in a single journal write.
 
-    The ports are not checked for conflicts, so one of these endpoints must already publish each of them.
+    This only moves ports between the endpoints. It does not check for conflicts, so it must not add any port.
     Nothing changes if one of the endpoints is gone. Raises BadRequest (too many ports), Unavailable (disk).
     """
     async with AsyncExitStack() as locks:

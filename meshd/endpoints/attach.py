@@ -108,7 +108,8 @@ async def _create(cluster: Cluster, network: Item, wanted: CheckedRequest) -> At
             raise
         kept = await keep_if_in_use(cluster, network)
         on_lan_with_host = where is not None and networks.facts(network).host_access
-        # Restoring a removed network and host access on a LAN both need further kernel changes.
+        # The reconciler has more to program if the network was removed meanwhile and had to be restored, or
+        # if it is a LAN network with host access.
         if kept or on_lan_with_host:
             await _check_programmed(cluster, new)
         if wanted.caller:
@@ -176,7 +177,8 @@ def _former_id(tables: Tables, network: Item, allotted: Allotted) -> EndpointId 
     last = max(found, key=lambda item: item.version, default=None)
     if last is None or has_device(tables, last.id):
         return None
-    # An adopted endpoint's id contains its MAC. Do not reuse the id if a container still has that MAC.
+    # The id of an endpoint whose record was rebuilt from the kernel (adopt.py) contains its MAC. Do not reuse
+    # such an id while a container still has that MAC.
     adopted = names.mac_in(last.id)
     if adopted and any(tables.endpoints[id_].mac == adopted for id_ in tables.endpoints.on(network.id)):
         return None
@@ -184,7 +186,6 @@ def _former_id(tables: Tables, network: Item, allotted: Allotted) -> EndpointId 
 
 
 def _described(cluster: Cluster, network: Item, wanted: CheckedRequest, reserved: _Reserved) -> Attached:
-    """Build the new endpoint and its attachment."""
     request, id_, where = wanted.request, reserved.id, reserved.where
     endpoint = Endpoint(
         network=network.id,
@@ -225,8 +226,8 @@ def _described(cluster: Cluster, network: Item, wanted: CheckedRequest, reserved
 async def _program(cluster: Cluster, new: Attached, pid: int) -> None:
     """Create the veth pair and the endpoint's other kernel objects, then write its records.
 
-    The attach fails if the kernel rejects any of them, because the endpoint would have no connectivity.
-    ``pid`` is a process in the container's namespace, in which the veth peer is then created, or 0.
+    The attach fails if the kernel rejects any object, because the endpoint would have no connectivity. If
+    ``pid`` is not 0, the veth's container end is created directly in the namespace of that process.
     """
     attachment = new.attachment
     name = attachment.ifname if pid else attachment.peer_if
@@ -253,7 +254,7 @@ class _Occupied(Conflict):
 
 def _peer_refused(new: Attached, peer: PeerSpec, error: KernelError) -> MeshdError:
     """Translate a failure to create the veth's container end into an error that the caller can act on."""
-    # EEXIST with a hint is about the host's end of the veth pair, whose name a foreign device has.
+    # If EEXIST comes with a hint, it is the name of the veth's host end that is taken, not the container's.
     if error.errno == errno.EEXIST and not error.hint:
         where = new.attachment.netns_path or "the namespace"
         return _Occupied(f"{where} already has an interface {peer.peer}", "use another ifname")
@@ -264,10 +265,10 @@ def _peer_refused(new: Attached, peer: PeerSpec, error: KernelError) -> MeshdErr
 
 
 async def clear_strays(cluster: Cluster, pid: int, ifname: str) -> bool:
-    """Delete ``ifname`` in a process's namespace if the daemon exited while it was attaching it.
+    """Delete the interface ``ifname`` in the namespace of ``pid`` if a crash during an attach left it there.
 
-    Returns whether anything was deleted. The reconciler would delete it too, but on a host without peers only
-    after a minute, and a caller that got no answer retries at once. Raises KernelError.
+    Returns whether anything was deleted. The caller retries its attach at once, whereas the reconciler of a
+    host without peers would delete the leftover only after a minute. Raises KernelError.
     """
     ends = await cluster.reconciler.in_kernel_thread(cluster.kernel.ends_at, pid, ifname, cluster.mark)
     strays = [name for name in ends if not cluster.attachments.has_device(name)]

@@ -90,7 +90,7 @@ async def _unplug(
             await locks.enter_async_context(cluster.locks.place(place))
         for id_ in sorted(plugged):
             await locks.enter_async_context(cluster.locks.plugging(id_))
-        # While we waited for the locks, other tasks may have detached them and reattached the same ids.
+        # While we waited for the locks, another task may have detached an endpoint, and even reused its id.
         mine = {id_: at for id_, at in plugged.items() if cluster.attachments.get(id_) == at}
         if not mine:
             return False
@@ -117,7 +117,7 @@ async def detach_ahead(cluster: Cluster, endpoint_id: EndpointId) -> bool:
 
 
 async def _ahead(cluster: Cluster, end: Callable[[Callable[[], None]], Awaitable[bool]]) -> bool:
-    """Run ``end`` in the background. Return its result, or True as soon as it calls its callback."""
+    """Run the detach ``end`` in the background. Return True once it calls back, or else its result."""
     send, receive = trio.open_memory_channel[bool | MeshdError](2)
 
     async def job() -> None:
@@ -132,7 +132,7 @@ async def _ahead(cluster: Cluster, end: Callable[[Callable[[], None]], Awaitable
                 send.send_nowait(await end(ended))
             except MeshdError as error:
                 if told.is_set():
-                    raise  # the caller has returned, so the error is only logged
+                    raise  # ``_ahead`` has already returned, so the error is only logged
                 send.send_nowait(error)
 
     cluster.background(job)

@@ -1,4 +1,4 @@
-"""Endpoints: their routes, and the jobs that release, adopt and update them."""
+"""Endpoints: their API routes, and the jobs that release, adopt and update them."""
 
 from functools import partial
 
@@ -52,7 +52,7 @@ def _hooks(cluster: Cluster) -> Hooks:
         cluster.alarms.update(SHADOWED, await shadowed(cluster))
 
     async def recover() -> None:
-        # Restore records that the floor has voided first, or adoption would treat them as lost.
+        # First rewrite the records that this host's floor has voided, or ``adopt`` would count them as lost.
         await voided.revive()
         await adopt(cluster)
 
@@ -82,7 +82,7 @@ def _hooks(cluster: Cluster) -> Hooks:
 
 
 async def _endpoint_gone(cluster: Cluster, network: NetworkId) -> None:
-    """Finish removing a network that waited for its last endpoint, or else update host access to it."""
+    """React to a deleted endpoint: finish its network's removal, or release the host's own endpoint there."""
     await on_endpoint_gone(cluster, network)
     item = cluster.store.get(Kind.NETWORK, network)
     if item is not None and not item.dead:

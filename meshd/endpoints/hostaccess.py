@@ -4,8 +4,8 @@ This endpoint has an address and a MAC like any other, and its own device (plan/
 that is a veth pair. On a LAN it is a macvlan or ipvlan, because the kernel does not let a parent interface
 reach its children.
 
-The endpoint exists as long as the host has another endpoint on the network. Attach and detach create and
-release it. If they are interrupted, a periodic job does so.
+The host's endpoint exists as long as a local container is on the network: the first attach creates it, and
+the last detach releases it. If either is interrupted, a periodic job catches up.
 
 On a Kubernetes network every host keeps its endpoint until the network is removed, because control planes and
 NodePorts must reach pods from nodes that run none.
@@ -88,7 +88,7 @@ async def keep_all(cluster: Cluster) -> None:
 
 
 def left_to_drain(tables: Tables) -> int:
-    """Count this host's endpoints, except its own on Kubernetes networks, which are permanent."""
+    """Count the local endpoints that a drain waits for: all but the host's own on Kubernetes networks."""
     own = (tables.endpoints[id_] for id_ in tables.attachments.hosts_own() if id_ in tables.endpoints)
     return len(tables.attachments) - sum(_is_permanent(tables, each.network) for each in own)
 

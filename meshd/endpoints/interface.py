@@ -32,9 +32,9 @@ class PlumbShape(msgspec.Struct, frozen=True):
     ``existing`` is true if the endpoint was already attached; if ``link`` is then no longer in the host's
     namespace, there is nothing to do. ``warnings`` are messages for the user.
 
-    ``ways`` describes the source routing for each address in the namespace, to be applied if there is more
-    than one way out. ``name_server`` is the DNS server to put first if the container cannot reach the site's
-    resolvers, and is otherwise empty.
+    ``ways`` holds a routing table and policy rules (source routing) for each address in the namespace. Apply
+    them if the namespace can send through several interfaces. ``name_server`` is the DNS server to put first
+    in resolv.conf. It is empty unless the container cannot reach the site's resolvers.
     """
 
     link: str
@@ -101,7 +101,7 @@ def link_local_address(network: Network, endpoint: Endpoint) -> str:
 
 
 def _outward(network: Network, endpoint: Endpoint) -> list[RouteShape]:
-    """Return the default routes that a network could provide. In ipvlan l3 and l3s they have no gateway."""
+    """Return a network's default routes, ignoring default-route=no. ipvlan l3 and l3s have no gateway."""
     if network.internal:
         return []
     if network.driver in LAN_DRIVERS and mode_of(network) in ROUTED_MODES:

@@ -36,9 +36,10 @@ def refusals(cluster: Cluster, network: Item, attachment: Attachment) -> Iterato
 
 
 def device_of(op: ops.Op) -> str | None:
-    """Return the device that an op creates, or gives an address or local FDB entry. Otherwise return None.
+    """Return the device whose setup ``op`` is part of: its creation, an address or a local FDB entry.
 
-    A rejected entry for a remote host does not fail an attach: it is retried, and `diff` shows it.
+    Returns None for other operations, whose failure does not fail an attach. For example, a rejected FDB
+    entry for a remote host is retried, and `meshctl diff` shows it.
     """
     local = isinstance(op, ops.PutFdb) and op.value.local
     return op.device if local or isinstance(op, (ops.PutLink, ops.PutAddr)) else None
@@ -48,7 +49,8 @@ async def explained(cluster: Cluster, network: Item, op: ops.Op, error: KernelEr
     """Add the cause or remedy to a kernel error about a VXLAN conflict or disabled IPv6."""
     if device_of(op) == names.vxlan(network.id):
         return await vxlans.explain(cluster, networks.facts(network), error)
-    if isinstance(op, ops.PutAddr) and error.errno == errno.EACCES:  # net/ipv6/addrconf.c, addrconf_add_dev
+    # EACCES means that IPv6 is disabled on the device (Linux: net/ipv6/addrconf.c, addrconf_add_dev).
+    if isinstance(op, ops.PutAddr) and error.errno == errno.EACCES:
         return KernelError(error.what, IPV6_OFF_HINT, errno=error.errno)
     return error
 

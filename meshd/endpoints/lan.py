@@ -1,9 +1,9 @@
 """The parts of attach and detach that are specific to macvlan and ipvlan networks.
 
 Attach checks the parent interface (plan/host/parents.py has the rules), and creates it if it is a missing
-VLAN sub-interface. It then probes the LAN for address conflicts and creates the endpoint's device. After the
-device has moved into the container, it is recognised by its mark (kernel/devices/containers.py). A
-sub-interface is deleted with its last user.
+VLAN sub-interface. It then probes the LAN for address conflicts and creates the endpoint's device. Once the
+device is inside the container, the daemon recognises it by its interface alias
+(kernel/devices/containers.py). A sub-interface that meshd created is deleted with the last endpoint on it.
 """
 
 import ipaddress
@@ -110,7 +110,7 @@ async def _parent(cluster: Cluster, network: Item) -> Parent:
         ]
         try:
             parents.check(ParentRequest(facts, parent, others, network.id in using))
-        except Conflict as error:  # the conflicting endpoints may belong to dead containers
+        except Conflict as error:  # name the parent's endpoints, so that reclaim.py can release dead ones
             there = cluster.attachments.on(parent.name) - lost
             raise InUse(error.what, error.hint, there) from None
     except BaseException:
@@ -284,7 +284,7 @@ def _any(here: Set[EndpointId], there: Set[EndpointId], but: Set[EndpointId]) ->
 
 
 async def _named_or_default(cluster: Cluster, network: Network) -> str:
-    """Return the network's configured or default parent, for old attachments that do not record theirs."""
+    """Return the network's configured or default parent. Earlier versions did not store it in attachments."""
     try:
         return parent_of(network) or (await _read(cluster, None)).name
     except MeshdError:

@@ -22,7 +22,7 @@ NAMED_MAX = 5  # endpoints listed in one line of `status`
 
 
 class Orphans:
-    """Reports each endpoint that lost its device with its parent interface, once."""
+    """Reports, once each, the endpoints whose device was deleted together with its parent interface."""
 
     def __init__(self) -> None:
         self._told: set[EndpointId] = set()
@@ -63,6 +63,6 @@ def namespace_ended(path: str) -> bool:
         Path(path).stat()
     except (FileNotFoundError, NotADirectoryError):
         return True
-    except (OSError, ValueError):  # ValueError: a NUL byte, which earlier versions accepted
+    except (OSError, ValueError):  # ValueError: earlier versions accepted paths with a NUL byte
         pass
     return False

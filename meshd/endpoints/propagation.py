@@ -27,8 +27,8 @@ LOOK_S = 0.002  # first interval for polling the local bridge port; doubles each
 def away(tables: Tables, endpoint: EndpointId) -> list[HostId]:
     """Return the hosts that a new overlay endpoint cannot reach, because their daemon is not running.
 
-    A host whose address now belongs to a live host was reinstalled and has no endpoints left to reach, so it
-    is omitted.
+    A stopped host is omitted if a live host has its underlay address: the machine was reinstalled, so its old
+    endpoints no longer exist.
     """
     network = tables.endpoints[endpoint].network
     if tables.networks[network].driver != "overlay":
@@ -88,7 +88,7 @@ class Propagation:
         return set(cluster.alive()) & cluster.endpoints.users(network).keys() - {cluster.me}
 
     async def _ask(self, item: Item | None, hosts: set[HostId]) -> None:
-        """Ask each host for an acknowledgement. Yield in between: 1,000 at once would block for 40 ms."""
+        """Ask each host to acknowledge the endpoint. Sending 1,000 without a pause would block for 40 ms."""
         if item is not None:
             for host in [*hosts]:
                 self._cluster.send(host, [News((item,)), RowsAsk(item.id, item.seq)])
@@ -98,7 +98,7 @@ class Propagation:
         cluster = self._cluster
         network, port = cluster.endpoints[endpoint].network, cluster.attachments[endpoint].host_if
         bridge = names.bridge(network)
-        pause = LOOK_S  # poll, because the kernel sends no event for this
+        pause = LOOK_S  # poll, because the kernel sends no event when the port starts to pass packets
         while not await cluster.reconciler.in_kernel_thread(cluster.kernel.passes, port, bridge):
             await trio.sleep(pause)
             pause *= 2  # back off, so that many waiting attaches do not monopolise the kernel thread

@@ -159,8 +159,9 @@ async def choose(
 ) -> tuple[Publication, ...]:
     """Choose free host ports, and return them together with ``fixed``, in the form that a record stores.
 
-    If a whole range is taken, its first port is returned, so that ``reserved`` or ``check`` reports the
-    holder; with ``anywhere``, Unavailable is raised instead. Also raises BadRequest.
+    If all ports of a range are taken, the first is returned anyway, so that ``reserved`` or ``check`` later
+    reports who holds it. For a Choice with ``anywhere`` set, Unavailable is raised instead. Also raises
+    BadRequest.
     """
     ask = cluster.reconciler.in_kernel_thread
     others: dict[int, list[Listener | ForeignPort]] = {}
@@ -205,7 +206,7 @@ def _index(publications: Iterable[Publication]) -> PortIndex[None]:
 
 
 def _tunnel(cluster: Cluster) -> Listener:
-    """Return a pseudo-socket that reserves the VXLAN port, even if the host is on no overlay yet."""
+    """Return a stand-in listener on the VXLAN port, which must stay free even before an overlay is in use."""
     return Listener(PROTOCOLS["udp"], (4, 6), None, cluster.settings.vxlan.port, 0)
 
 
@@ -242,7 +243,7 @@ def reserved(cluster: Cluster, wanted: Sequence[Publication], endpoint: Endpoint
 
 
 def _service_at(cluster: Cluster, one: Publication) -> str | None:
-    """Describe a port of ``one`` that a service publishes on all hosts, if there is any."""
+    """Return a conflict message if a load-balanced service already publishes one of these host ports."""
     for (protocol, port), name in cluster.served.ports.items():
         if protocol == one.protocol and one.first <= port < one.first + one.count:
             return f"port {port}/{PROTOCOL_NAMES[protocol]} is published on all hosts by service {name}"

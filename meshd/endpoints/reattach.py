@@ -38,8 +38,8 @@ def same(tables: Tables, there: EndpointId, network: Item, wanted: CheckedReques
         "alias": (_sorted(request.aliases), _sorted(endpoint.aliases)),
         "publish": (_sorted(map(str, wanted.published)), _sorted(endpoint.published)),
         "allow": (_sorted(wanted.allow), _sorted(attachment.allow) or "nothing"),
-        # Labels are not compared for runtimes: an earlier version, which ignored labels, may have created the
-        # endpoint.
+        # Labels are not compared if a container runtime asks: the endpoint may have been created by an
+        # earlier version of meshd, which ignored labels.
         "label": ("" if wanted.owner else _sorted(wanted.labels), _sorted(endpoint.labels) or "not set"),
     }
     differing = [f"{key} is {is_}, not {want}" for key, (want, is_) in asked.items() if want and want != is_]

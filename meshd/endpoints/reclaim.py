@@ -44,7 +44,7 @@ async def reclaim_and_retry(cluster: Cluster, attempt: Callable[[], Awaitable[T]
 
 
 def _forget_hint(tables: Tables, holders: Iterable[EndpointId]) -> str:
-    """Return the remedy to add to a hint if a conflicting endpoint is on a failed host, else ""."""
+    """Return advice to forget the host of a conflicting endpoint if that host has failed, otherwise ""."""
     for host in sorted({tables.endpoints[id_].host for id_ in holders if id_ in tables.endpoints}):
         member = tables.members.get(host)
         if member is not None and member.state == State.FAILED:
@@ -71,7 +71,7 @@ async def gone(cluster: Cluster, holders: Iterable[EndpointId]) -> set[EndpointI
 
 
 def _is_left(cluster: Cluster, endpoint: EndpointId) -> bool:
-    """Return whether no process is left to move the endpoint's device from the host into a container."""
+    """Return whether a runtime is done with the endpoint, or the process that was attaching it has exited."""
     caller = cluster.locks.callers.get(endpoint)
     return endpoint in cluster.locks.left or (caller is not None and not _runs(caller))
 

@@ -65,9 +65,9 @@ class AttachRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     aliases: Annotated[tuple[EndpointName, ...], msgspec.Meta(max_length=64)] = ()
     ips: Annotated[tuple[Annotated[str, msgspec.Meta(max_length=64)], ...], msgspec.Meta(max_length=2)] = ()
     mac: Annotated[str, msgspec.Meta(max_length=17)] | None = None
-    published: tuple[Text, ...] = ()  # publish.read limits their number
+    published: tuple[Text, ...] = ()  # ports to publish; publish.read limits how many
     allow: Annotated[tuple[Text, ...], msgspec.Meta(max_length=16)] = ()
-    cluster_search: bool = False  # resolv.conf has the cluster's domain first in its search list
+    cluster_search: bool = False  # whether the cluster's domain is first in the container's DNS search list
     labels: dict[str, str] = {}  # services and policies select endpoints by them
 
 
@@ -80,11 +80,11 @@ class CheckedRequest(NamedTuple):
     allow: tuple[str, ...]
     owner: str = ""  # the container runtime's key for the endpoint; "" for meshctl
     caller: int = 0  # the process that will move the device into the container, or 0 if unknown
-    # Inodes of sockets that hold the published ports on behalf of this endpoint.
+    # Inodes of the sockets that the runtime has bound to reserve the published ports. They are no conflict.
     own_sockets: Set[int] = frozenset()
     reserved: Reserved | None = None  # set if Docker has reserved the requested addresses beforehand
     labels: Labels = ()
-    labels_pending: bool = False  # the runtime has not yet revealed all of the endpoint's labels
+    labels_pending: bool = False  # true until Docker has reported the container's own labels
 
 
 class Attached(NamedTuple):

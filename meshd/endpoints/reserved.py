@@ -37,8 +37,8 @@ async def reserve(
     The address is ``want`` if given, else any in ``within``, else any in the subnet or, if that is full, in
     the network's other subnets. ``container`` is the container's name, if known.
 
-    A recent reservation of the other family is taken to be for the same endpoint, and both addresses share an
-    index. Raises as attach does.
+    Docker asks for an endpoint's IPv4 and IPv6 addresses in separate calls. So if a recent reservation was
+    made for the other family, its address of this family is used. Raises the same errors as attach.
     """
     earlier = _other_half(cluster, network.id, subnet, want, within)
     if earlier is not None:
@@ -67,7 +67,7 @@ async def reserve(
 
 
 def _first(layout: Layout, subnet: Prefix) -> Layout:
-    """Return the layout with only the index ranges that have the subnet's family, the subnet's own first."""
+    """Return the layout without the subnets of the other IP family, and with ``subnet`` first in line."""
     of_family = [s for s in layout.spaces if any(prefix.version == subnet.version for prefix in s.prefixes)]
     of_family.sort(key=lambda space: subnet not in space.prefixes)
     return msgspec.structs.replace(layout, spaces=tuple(of_family))
@@ -76,7 +76,7 @@ def _first(layout: Layout, subnet: Prefix) -> Layout:
 def _other_half(
     cluster: Cluster, network: NetworkId, subnet: Prefix, want: bytes | None, within: Prefix | None
 ) -> Reserved | None:
-    """Find the newest reservation for which Docker has only requested the other family's address.
+    """Find the newest dual-stack reservation from which Docker has so far taken only the other family.
 
     The newest one is the right one, because Docker handles a network's endpoints one at a time. Older ones
     can remain, because Docker does not release the first address if the second is refused.
@@ -105,8 +105,8 @@ def find(cluster: Cluster, network: NetworkId, ips: Collection[bytes]) -> list[R
 async def take(cluster: Cluster, network: Item, ips: tuple[bytes, ...]) -> Reserved | None:
     """Remove and return the reservation for an endpoint that is now being created.
 
-    The addresses stay reserved, and separately reserved ones are merged under one endpoint. Raises as attach
-    does, after freeing all of them.
+    The addresses remain allocated. If the IPv4 and the IPv6 address were reserved separately, the two
+    reservations are merged. If that fails, both are freed, and the errors are those of attach.
     """
     found = find(cluster, network.id, ips)
     for reserved in found:

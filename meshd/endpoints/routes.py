@@ -1,4 +1,4 @@
-"""The API's routes for endpoints, and for removing a network, which first releases dead endpoints."""
+"""The API's routes for endpoints. Network removal is here too: it releases dead containers' endpoints."""
 
 from typing import Annotated
 
@@ -86,7 +86,7 @@ async def _wait_for_endpoint(call: Call) -> ReachedShape:
     """Wait until the other hosts have programmed a new endpoint, and name those that have not."""
     endpoint = find(call.cluster, call.part)
     names = call.cluster.host_name
-    # Do this before waiting, because the endpoint may be detached during the wait.
+    # List the unreachable hosts first, because the endpoint may be detached during the wait.
     away = [*map(names, propagation.away(call.cluster, endpoint))]
     return ReachedShape([*map(names, await call.cluster.part(Propagation).wait(endpoint))], away)
 

@@ -39,7 +39,7 @@ async def shadowed(cluster: Cluster) -> Alarm | None:
 def _before(tables: Tables, socket: Listener) -> Iterator[str]:
     """Yield a description of each publication that takes a socket's traffic."""
     if socket.address == _LOOPBACK_V6:
-        return  # the one address that cannot be published
+        return  # ports are never published on ::1
     family = socket.families[0] if len(socket.families) == 1 else 0
     wanted = Publication(family, socket.address, socket.port, 1, 1, socket.protocol)
     for id_, one in tables.published.clashing(wanted):

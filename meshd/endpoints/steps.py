@@ -68,7 +68,7 @@ def steps_for(plumb: PlumbShape, state: NamespaceState) -> list[StepShape]:
 
 
 def steps_from_json(plumb: object, state: object) -> Any:
-    """Like ``steps_for``, with decoded JSON. meshctl calls this if the running daemon is too old to do it."""
+    """Like ``steps_for``, on decoded JSON. meshctl calls this itself if an older daemon lacks that API."""
     steps = steps_for(msgspec.convert(plumb, PlumbShape), msgspec.convert(state, NamespaceState))
     return msgspec.to_builtins(steps)
 

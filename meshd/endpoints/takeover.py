@@ -32,7 +32,9 @@ async def take_over(cluster: Cluster, found: RunningEndpoint, record: Item | Non
     version = Version(before.version.incarnation + 1 if before else 0, 0, cluster.me)
     plugged = Item(Kind.ATTACHMENT, item.id, version, recovered.attachment(found, item.id, cluster.boot_id))
     await cluster.commit([plugged] if item is record else [item, plugged])
-    cluster.locks.left.add(item.id)  # Docker will move the device back to the host without notifying us
+    # When the container stops, Docker moves its device back to the host, but its calls name ids that this
+    # host has lost. Adding the endpoint to ``left`` makes abandoned.py watch for the device.
+    cluster.locks.left.add(item.id)
     cluster.part(Adoption).written.append(item.id)
     log.warning("endpoint taken over: its attachment was rebuilt from its device", endpoint=text_id(item.id))
 
@@ -51,8 +53,8 @@ def _anew(cluster: Cluster, found: RunningEndpoint) -> Item | None:
 def _as_mine(cluster: Cluster, record: Item) -> Item | None:
     """Return an endpoint's record with this host as its owner, or None if another machine owns it.
 
-    If the record's host has the same underlay address as this host, it is an earlier identity of this
-    machine, so the record is moved to this host.
+    A record may name a host id that this machine had before it lost its state. Such a host is recognised by
+    having the same underlay address as this one.
     """
     body = cluster.endpoints[record.id]
     if body.host == cluster.me:

@@ -48,9 +48,9 @@ class EndpointShape(msgspec.Struct, frozen=True):
     """An endpoint: a container's interface on a network.
 
     ``host`` is a host's name, which need not be unique. ``state`` is "up", or "stale" if the host has failed
-    or the device was deleted with its parent interface; ``why`` then gives the reason.
-    ``readiness`` is "ready", "unhealthy" or "draining", and ``readiness_reason`` explains the last two.
-    ``labels_pending`` is true while its runtime has not yet revealed all of its ``labels``.
+    or the device was deleted with its parent interface; ``why`` then gives the reason. ``readiness`` is
+    "ready", "unhealthy" or "draining", and ``readiness_reason`` explains the last two. ``labels_pending`` is
+    true until the container runtime has reported all of the endpoint's ``labels``.
 
     Only the endpoint's own host fills in the following fields. ``runtime`` is the runtime that created it,
     such as "docker", and is empty for meshctl. ``runtime_id`` is that runtime's id for it. ``allow`` lists
@@ -88,8 +88,8 @@ class AttachedShape(EndpointShape, frozen=True):
 class ReachedShape(msgspec.Struct, frozen=True):
     """The hosts that have not programmed a new endpoint.
 
-    ``silent`` lists live hosts that did not acknowledge it in time. ``away`` lists suspect and failed hosts,
-    whose endpoints it cannot reach until their daemon is back.
+    ``silent`` lists live hosts that did not acknowledge the endpoint in time. ``away`` lists suspect and
+    failed hosts. The new endpoint cannot reach containers on those hosts until meshd runs there again.
     """
 
     silent: list[str]
@@ -101,7 +101,7 @@ class EndpointView:
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
-        self._layouts: dict[NetworkId, Layout] = {}  # filled on demand
+        self._layouts: dict[NetworkId, Layout] = {}
         self._networks: dict[NetworkId, tuple[str, str]] = {}  # name, id
         # Cache of each host's name, its id as text, and the reason why its endpoints are stale, if any.
         self._hosts: dict[HostId, tuple[str, str, str]] = {}
@@ -217,7 +217,7 @@ class EndpointFilter(msgspec.Struct, frozen=True, kw_only=True):
     boot_id: str | None = None  # defaults to the current boot if ``netns_cookie`` is set
 
     def select(self, cluster: Cluster) -> Iterator[EndpointId]:
-        """Yield the matching endpoints, using an index where possible."""
+        """Yield the matching endpoints, using a lookup table where possible."""
         found: Iterable[EndpointId] = cluster.endpoints
         wanted_boot = self.boot_id
         if self.netns_cookie is not None and wanted_boot is None:
@@ -227,7 +227,7 @@ class EndpointFilter(msgspec.Struct, frozen=True, kw_only=True):
         elif self.network is not None:
             found = cluster.endpoints.on(self.network)
         if wanted_boot is None and self.hosts is None:
-            yield from found  # no further filter to apply
+            yield from found
             return
         for endpoint_id in found:
             endpoint, attachment = cluster.endpoints[endpoint_id], cluster.attachments.get(endpoint_id)

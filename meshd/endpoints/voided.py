@@ -1,6 +1,7 @@
 """Rewrites the records of running endpoints that this host's own floor has voided.
 
-This happens if the host lost its latest floor, as with a restored backup, and relearns it from a peer.
+A floor voids the endpoint records that a host wrote up to a certain number. A host that was restored from a
+backup may learn of its own later floor from a peer, which voids records that it still uses.
 """
 
 import msgspec

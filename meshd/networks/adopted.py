@@ -27,8 +27,9 @@ async def adopt_networks(
 ) -> list[NetworkId]:
     """Write records for the networks and subnets in ``found`` that have none. Return the new networks' ids.
 
-    Networks other than bridges are adopted only if this host is ``alone``. Otherwise another host may already
-    own the network's addresses, and they could be assigned twice. Raises Unavailable on a disk error.
+    ``alone`` means that the cluster has no other hosts. Without it, only bridge networks are rebuilt: another
+    host may already own a cluster-wide network's addresses, which could then be assigned twice. Raises
+    Unavailable on a disk error.
     """
     mine = {id_: network for id_, network in found.items() if alone or network.driver == "bridge"}
     new = {
@@ -76,7 +77,7 @@ async def _widen(cluster: Cluster, id_: NetworkId, found: Network) -> None:
 
 
 async def give_name(cluster: Cluster, request: NetworkRequest) -> Item | None:
-    """Give the requested name to an adopted network that has the requested subnet, and return it.
+    """Restore the name of a network that was rebuilt from the kernel, found by its subnet, and return it.
 
     Returns None if there is no such network. Raises BadRequest, Conflict listing the differences from the
     request, or Unavailable on a disk error.
@@ -92,7 +93,7 @@ async def give_name(cluster: Cluster, request: NetworkRequest) -> Item | None:
 
 
 def _named(cluster: Cluster, item: Item, request: NetworkRequest) -> Item:
-    """Build an adopted network's next record. Fields that the kernel does not store come from the request."""
+    """Complete a rebuilt network's record with the request's name and other fields that the kernel lacks."""
     there = networks.facts(item)
     others = Claims(each for each in cluster.claims.items() if each[0] != item.id)
     planned = plan_network(

@@ -19,7 +19,8 @@ from meshd.state.networks.request import BUILTIN_NAMES, NetworkRequest
 
 # How long to wait for news that another host created a network of the same name. Gossip takes a few ms.
 TWIN_S = 0.1
-YOUNG_MS = 60_000  # only networks younger than this need the TWIN_S wait; allows for clock skew
+# Only a network younger than this may have a duplicate worth waiting TWIN_S for. Allows for clock skew.
+YOUNG_MS = 60_000
 
 NO_BRIDGE = AlarmKind("no-bridge", check="networks")
 
@@ -63,7 +64,7 @@ def _may_have_duplicates(cluster: Cluster, there: Item) -> bool:
 
 
 async def _gave_way(cluster: Cluster, made: Item) -> bool:
-    """Remove a new network because another host's has the same name. Return False if it is in use."""
+    """Remove our new network in favour of another host's of the same name. Return False if ours is in use."""
     try:
         await remove_network(cluster, made.id.hex())
     except Conflict:

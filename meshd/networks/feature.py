@@ -1,4 +1,4 @@
-"""Networks: their routes, and the reactions and jobs that finish removals."""
+"""Networks: their API routes, and the hooks and jobs that complete the removal of a network."""
 
 from functools import partial
 

@@ -49,9 +49,9 @@ class GrantRequests:
         near: int = 0,
         proof: Sequence[Item] = (),
     ) -> list[Item]:
-        """Ask ``owner`` for the block at ``exact_start``, or else any block in the subnet of index ``near``.
+        """Ask ``owner`` for the block at index ``exact_start``, or for any in the subnet with index ``near``.
 
-        ``proof`` holds the grants that make that host the owner, in case it has not received them yet.
+        ``proof`` holds the grants that gave the block to ``owner``, which may not have received them yet.
 
         Returns the grants, after committing them. Raises Unavailable with the owner's name and its reason.
         """

@@ -62,7 +62,7 @@ def count(tables: Tables) -> int:
 
 
 def known(tables: Tables, item: Item) -> Item:
-    """Return a network's record with the subnets that grants have added since. Do not commit the result."""
+    """Return a network's record plus the subnets added later, which grants store. Never commit the result."""
     body = tables.networks.get(item.id)
     return item if body is None or body == item.body else msgspec.structs.replace(item, body=body)
 
@@ -167,7 +167,7 @@ def is_local(item: Item) -> bool:
 
 
 def book_for(tables: Tables, item: Item, layout: Layout) -> GrantBook:
-    """Return a network's table of grants. A host-local network stores none: this host owns all of it."""
+    """Return a network's table of grants. In a host-local network, this host owns every address."""
     return _all_mine(item.id, layout.end, tables.me) if is_local(item) else tables.grants
 
 
@@ -251,8 +251,8 @@ def relied_on(cluster: Cluster) -> list[HostId]:
     """Return the hosts that may receive blocks or become successors: live hosts that are not suspect.
 
     Suspect hosts are left out because they may just have died, and blocks granted to them would be unusable
-    until they return. If all other hosts are suspect, it is more likely that this host is partitioned, so all
-    are returned.
+    until they return. But if all other hosts are suspect, this host is probably the one that is cut off, so
+    they are all included.
     """
     alive = [host for host in cluster.alive() if host == cluster.me or host not in cluster.forgotten]
     sure = [host for host in alive if host == cluster.me or cluster.members[host].state != State.SUSPECT]

@@ -1,8 +1,8 @@
 """The two cases in which a host waits for other hosts before it changes who owns addresses.
 
-A successor waits for all members before it takes over blocks (node/takeover.py), and a host that has rebooted
-waits for hosts that it knew before (node/freshness.py). This module waits briefly, and explains a longer wait
-to the operator.
+Before a successor takes over a forgotten host's blocks, it compares its state with all members
+(node/takeover.py). Before a rebooted host grants addresses, it compares its state with hosts that it knew
+before (node/freshness.py). This module waits briefly for that, and explains a longer wait to the operator.
 """
 
 from collections.abc import Callable, Iterable
@@ -16,15 +16,15 @@ from meshd.runtime.cluster import Cluster
 from meshd.runtime.tables import Tables
 from meshd.swim.members import Member, State
 
-# How long to wait for running hosts. It is below BLOCK_ASK_TIMEOUT_S, so that a host that asked for addresses
-# gets the refusal before it times out.
+# How long to wait for live hosts to compare state with this one. It is below BLOCK_ASK_TIMEOUT_S, so that a
+# host that asked for addresses gets the refusal before its request times out.
 WAIT_S = 1.0
 STEP_S = 0.05
 HOSTS_NAMED = 3  # hosts listed in one message
 
 
 async def unheard(cluster: Cluster) -> list[Member]:
-    """Compare state with all members, and return those that a takeover must still wait for."""
+    """Return the members that must still answer before this host may take over a forgotten host's blocks."""
     return await _wait(cluster, cluster.node.unheard)
 
 
@@ -55,7 +55,7 @@ async def _wait(cluster: Cluster, missing: Callable[[float], list[Member]]) -> l
 
 
 def absent(cluster: Cluster) -> list[str]:
-    """Return the names of the members that hold up every takeover, because they have failed."""
+    """Return the names of the failed members, which block every takeover of a forgotten host's addresses."""
     return names(cluster, (member for member in cluster.node.others() if member.state == State.FAILED))
 
 

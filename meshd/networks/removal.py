@@ -1,9 +1,9 @@
 """Removes networks without a coordinator: the host that removes a network writes its tombstone.
 
-A host that still has an endpoint on the network rewrites the record with a higher version, marked
-``removing``. The network then accepts no new endpoints, and each host that sees its last endpoint disappear
-writes a new tombstone. Both records are derived from the ones they replace, so hosts that act concurrently
-write identical records.
+Another host may have attached an endpoint at the same moment. That host restores the network's record with a
+higher version, marked ``removing``, so that the network accepts no new endpoints. Each host that sees the
+network's last endpoint disappear then writes a new tombstone. The restored record and the tombstones are
+computed from the records that they replace, so hosts that act concurrently write identical ones.
 
 The hosts' own endpoints on a Kubernetes network do not count as users: each host releases its endpoint when
 it learns of the removal (endpoints/hostaccess.py), so a host that is down does not block the removal.
@@ -86,7 +86,8 @@ async def keep_if_in_use(cluster: Cluster, before: Item) -> bool:
         return False
     if not users_of(cluster, before, cluster.endpoints.at(before.id, cluster.me)):
         return False
-    # Hosts that had seen different updates write different records, and the newest wins.
+    # Keep the count of updates in the version: if several hosts restore the network, the copy with the most
+    # recent changes wins.
     updates = before.version.counter % ROUND
     version = Version(0, now.version.counter // ROUND * ROUND + ROUND + updates, before.version.writer)
     # Subnets that were added later are stored in grants, so keep them out of the network's record.
@@ -106,10 +107,10 @@ async def on_endpoint_gone(cluster: Cluster, network: NetworkId) -> None:
 
 
 async def _follow_up(cluster: Cluster, item: Item) -> None:
-    """Commit a step of a removal that another host began.
+    """Commit a record that continues another host's removal of a network: a restored network or a tombstone.
 
-    The record is signed as written on another host's word, so that it is withdrawn together with the removal
-    if that host turns out to have been expelled.
+    It is signed on behalf of the removing host, so that it is withdrawn together with the removal if that
+    host turns out to have been expelled.
     """
     await cluster.commit([cluster.node.authority.vouch(item)])
 

@@ -1,8 +1,9 @@
 """Changes a network's labels, and adds subnets to it.
 
-Any host can change labels. Only the network's creator adds subnets, or its successor if the creator was
-forgotten, and other hosts send it a request (state/networks/added_subnets.py explains why). An update is
-accepted or rejected as a whole, except that a disk error can fail the labels after the subnets were added.
+Any host can change labels. Subnets are added only by the network's creator, or by its successor if the
+creator was forgotten (state/networks/added_subnets.py explains why). Other hosts send that host a request. An
+update succeeds or fails as a whole, with one exception: after a disk error, the subnets may have been added
+without the labels.
 """
 
 import msgspec
@@ -98,8 +99,8 @@ UPDATES_TIMED_MAX = ROUND - 2**20
 def changed(cluster: Cluster, item: Item, **fields: object) -> Item:
     """Build the network's next record, with ``fields`` replaced.
 
-    The version comes from the wall clock, so that a host restored from an old disk does not use one version
-    for two records. If it did, anti-entropy would see equal digests and never repair the differing labels.
+    The version comes from the wall clock. With a plain counter, a host restored from an old disk could reuse
+    a version for different labels. The digests would then be equal, and anti-entropy would never repair that.
     """
     now = _stored(cluster, item)
     removals, updates = divmod(now.version.counter, ROUND)
@@ -120,8 +121,8 @@ async def add(
 ) -> None:
     """Add subnets to a network, or ask its creator to. An invalid request is rejected without asking.
 
-    ``alone`` means that no other host knows the network, so subnets are added even if this host's state is in
-    doubt.
+    ``alone`` means that no other host knows the network, so subnets are added even if this host's state may
+    be outdated.
     """
     if networks.is_local(item):
         async with cluster.locks.planning:
@@ -165,7 +166,7 @@ def reachable_opener(cluster: Cluster, item: Item) -> HostId:
 
 
 def _opener(tables: Tables, last: tuple[GrantId, Grant]) -> HostId | None:
-    """Return the host that may add subnets to a network. ``last`` comes from GrantBook.last_root."""
+    """Return the host that may add subnets to a network: its creator, or else the creator's successor."""
     key, grant = last
     if grant.owner not in tables.forgotten:
         return grant.owner
@@ -192,8 +193,8 @@ async def _open(
     """Add subnets as the network's creator, share them among the live hosts, and return their first grant.
 
     If the creator was forgotten, its successor writes that grant in the creator's name, and takes over the
-    new addresses at once. If another host ``asked`` for the subnets, the grant is signed as written on that
-    host's word.
+    new addresses at once. ``asked`` means that another host requested the subnets. The grant is then signed
+    on that host's behalf.
     """
     async with cluster.locks.planning:
         last = cluster.grants.last_root(item.id)

@@ -30,8 +30,8 @@ class NetworkShape(msgspec.Struct, frozen=True):
 class BlockShape(msgspec.Struct, frozen=True):
     """A block of a network's addresses.
 
-    ``owner`` is the name of the host that owns it, or null if it is quarantined. ``free`` is the number of
-    free addresses in it.
+    ``owner`` is the name of the host that owns it, or null if the block was granted twice and no host may use
+    it. ``free`` is the number of free addresses in it.
     """
 
     block: str
@@ -42,8 +42,8 @@ class BlockShape(msgspec.Struct, frozen=True):
 class NetworkDetail(NetworkShape, frozen=True):
     """A network, as shown by ``meshctl network inspect``.
 
-    ``created`` is in Unix seconds. ``heirs`` lists the network's successors: the hosts that inherit a
-    forgotten host's addresses if all their earlier owners are forgotten too.
+    ``created`` is in Unix seconds. ``heirs`` lists the network's successors: if a host is forgotten, they
+    inherit those of its addresses whose earlier owners are all forgotten too.
     """
 
     creator: str = ""

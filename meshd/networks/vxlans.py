@@ -13,9 +13,9 @@ from meshd.state.networks.encrypted import is_encrypted
 
 
 async def taken(cluster: Cluster, *, encrypted: bool) -> dict[int, str]:
-    """Return the VNIs that foreign devices use on our port, each with a description of the device.
+    """Return the VNIs that other software's devices use on meshd's VXLAN port, each with a description.
 
-    With ``encrypted``, return those that conflict with an encrypted network. Raises KernelError.
+    With ``encrypted``, look at IPv6 VXLAN devices, as encrypted networks always use IPv6. Raises KernelError.
     """
     found = await _at_our_port(cluster, encrypted=encrypted)
     return {one.vni: f"device {one.name} of this host" for one in found}
