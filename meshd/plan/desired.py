@@ -5,9 +5,10 @@ This module must not depend on the kernel's actual state, or on when changes are
 An overlay network is programmed only on hosts where it has a local endpoint, or on all hosts if it has a
 published service. A ``bridge`` network is always programmed.
 
-If a network provides no default route, its bridge gets the name server's addresses. An internal network's
-bridge has no gateway address. The route into such a network is in a table that only the name server's
-answers and the network's own services use, so no other traffic from this host can enter.
+If a network gives containers no default route, its bridge gets the addresses of meshd's name server, so that
+they can still reach it. An internal network's bridge has no gateway address. The host's route into an
+internal network is in a separate routing table. Only DNS answers and the network's own services use that
+table, so no other traffic from this host can enter.
 """
 
 import ipaddress
@@ -85,7 +86,7 @@ def desired(view: View) -> objects.Kernel:
 
 
 def desired_parts(view: View) -> dict[NetworkId, Part]:
-    """Return the Part of every network, including networks known only from their endpoints' records."""
+    """Return each network's desired state, also for networks whose own record is missing."""
     members: dict[NetworkId, Members] = {network: {} for network in (*view.networks, *view.kept)}
     for id_, endpoint in view.endpoints.items():
         members.setdefault(endpoint.network, {})[id_] = endpoint
@@ -222,7 +223,7 @@ def _services(part: Part, view: View, network: Network) -> None:
 
 
 def _unknown(view: View, network_id: NetworkId, local: Iterable[EndpointId], why: str) -> Part:
-    """Return the Part of a network about which too little is known to program it.
+    """Return the Part of a network that cannot be programmed: its record, or this host's, is missing.
 
     The network is reported, and its existing kernel objects are kept (changes/kernelcache.py).
     """
@@ -293,9 +294,9 @@ def _addresses(device: str, mac: bytes, held: Mapping[bytes, int]) -> dict[objec
 def devices(view: View, part: Part, network: Network) -> objects.Kernel:
     """Return a network's bridge, its gateway addresses and, for an overlay, its VXLAN device.
 
-    If the host is itself an endpoint, the routes to the subnets use the host's own device instead of the
-    bridge. All hosts share the gateway addresses, so replies to a packet from such an address would reach the
-    wrong host.
+    With --host-access, the routes to the subnets use the host's own device instead of the bridge. A packet
+    sent through the bridge would have the gateway address as its source. Every host has that address, so a
+    remote container's reply would go to the container's own host.
     """
     kernel, network_id, host = objects.Kernel(), part.id, bool(part.own)
     alias, mtu = names.alias(view.cluster, network_id), network_mtu(view, network)
@@ -368,8 +369,9 @@ def host_end(view: View, id_: EndpointId, endpoint: Endpoint, network: Network) 
     alias, mtu = names.alias(view.cluster, endpoint.network), network_mtu(view, network)
     is_host = attachment.netns_cookie == HOST_NETNS
     port, far = attachment.host_if, names.host(endpoint.network)
-    # Any endpoint may become a service's backend and then connect to that service. br_netfilter may send such
-    # a connection back out of the same port, which needs hairpin mode.
+    # A backend that connects to its own service may be chosen to serve that connection. br_netfilter then
+    # sends the packets back out of the port they came from, which needs hairpin mode. Any endpoint may become
+    # a backend.
     hairpin = bool(endpoint.published) or (endpoint.network in view.served and not is_host)
     kernel.links[port] = objects.Link(
         port,
@@ -396,10 +398,10 @@ def host_end(view: View, id_: EndpointId, endpoint: Endpoint, network: Network) 
 
 
 def _address_host(kernel: objects.Kernel, device: str, mine: Endpoint, network: Network) -> None:
-    """Add the addresses of the host's own device, and its routes to the subnets in which it has none.
+    """Add the addresses of the host's own device, and routes to the subnets in which it has no address.
 
-    The routes have no gateway, because all hosts share the gateway's MAC. A container that was attached
-    before a subnet was added gets its route when it is reattached.
+    The routes are on-link: the gateway has the same MAC on every host, so it would lead back to this one. If
+    a subnet was added later, an existing container gets a route to it only when it is reattached.
     """
     prefixes = [ipaddress.ip_network(subnet.cidr) for subnet in network.subnets]
     held = {
@@ -419,7 +421,7 @@ def _address_host(kernel: objects.Kernel, device: str, mine: Endpoint, network: 
 def _route(device: str, subnet: Prefix, source: bytes, table: int) -> objects.Route:
     """Return the route to a subnet.
 
-    An encrypted network's subnets also get one in the table ``local``. If the route were only in the main
-    table, a VPN's routing rule could divert the host's packets for containers to the LAN.
+    For an encrypted network, callers add this route to the routing table ``local`` too. If the route were
+    only in the main table, a VPN's routing rule could divert the host's packets for containers to the LAN.
     """
     return objects.Route(device, subnet.network_address.packed, source, subnet.prefixlen, table)

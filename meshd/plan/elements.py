@@ -90,7 +90,8 @@ class SetSpec(NamedTuple):
     family: str
     key: tuple[str, ...]  # names from FIELDS
     data: tuple[str, ...] = ()  # names from FIELDS; empty for a set
-    # A learned set is filled by nftables rules, so the daemon does not compare or repair its elements.
+    # A learned (dynamic) set is filled by nftables rules as packets pass, so the daemon does not compare or
+    # repair its elements.
     learned: bool = False
     # In an interval set, each element is a range: its key holds the lower bounds of all fields, then the
     # upper bounds. Ranges must not overlap. Unlike in other sets, a change gets slower as the set grows.
@@ -183,12 +184,12 @@ def element(name: str, *key: bytes) -> Element:
 
 
 def for_ip(name: str, ip: bytes) -> str:
-    """Return the one of the sets ``NAME4`` and ``NAME6`` that is for a packed address."""
+    """Return ``name`` with "4" or "6" appended, according to the family of the packed address ``ip``."""
     return name + ("4" if len(ip) == 4 else "6")
 
 
 def virtual(ip: bytes) -> Element:
-    """Build the element that marks a packed address as virtual."""
+    """Build the set element that records a packed address as a virtual address (``--opt vip=``)."""
     return element(for_ip("vips", ip), ip)
 
 

@@ -7,28 +7,31 @@ Every chain and set name starts with ``m_`` (elements.PREFIX), which is omitted 
 
 ``raw``: a packet that has a container's source address but does not arrive through one of meshd's bridges is
 forged, because containers' packets leave the host masqueraded. Strict rp_filter would drop it too, but only
-for IPv4. VXLAN packets come from members and are exempt. The check cannot be in a nat chain: such a chain
-sees only new connections, so a datagram that matches an existing one would get through.
+for IPv4. VXLAN packets are exempt, because chain ``vxlan`` checks their source. The check cannot be in a nat
+chain, which sees only new connections: a forged datagram that matches an existing connection would get
+through.
 
 ``loopback``: drops containers' packets to and from 127.0.0.0/8 before conntrack translates replies. This is
 needed because bridges with published ports have route_localnet on.
 
 ``forward``: with br_netfilter, this hook also sees bridged frames. Frames within one network are accepted
-first (``same``), unless the network isolates its endpoints. Containers may not reach the VXLAN and gossip
-ports of other hosts either: a masqueraded packet would arrive with this host's address, and VXLAN trusts
-members.
+first (``same``), unless the network isolates its endpoints. Containers may not reach other hosts' VXLAN and
+gossip ports. After masquerading, their packets would have this host's address, from which other members
+accept VXLAN.
 
-``inward``: packets that are routed into a network. Translated connections come first, so that a published
-port's packets need no further lookup.
+``inward``: packets that are routed into a network. Connections with DNAT are accepted first, so that a
+published port's packets need no further lookup.
 
 ``open``: a new connection into a network needs a published port or the operator's own DNAT. Masquerading
-alone does not keep out a LAN host that adds a route. Containers with routed addresses also answer pings.
+alone does not keep out a LAN host that adds a route. Containers with routed addresses (``--opt routed``) also
+answer pings.
 
 ``closed``: an internal network can reach the host's name server, but no other service on the host. On any
 network, the name server's address offers nothing but DNS, because other firewalls accept all traffic to that
 address (kernel/firewall/queryaccepts.py). Neighbour discovery is allowed so that the name server can be found
-over IPv6. It reveals only the bridge's own addresses. TCP replies answer this host's health checks.
-Connections to an internal network's empty service are sent to port 0, so that the kernel refuses them.
+over IPv6. It reveals only the bridge's own addresses. TCP replies are accepted because this host's health
+checks need them. Port 0 is accepted because connections to an internal network's service are redirected there
+if the service has no backends, so that the kernel refuses them.
 
 ``vxlan``: accepts VXLAN packets whose source address is a member's. Other packets are dropped if their VNI is
 one of meshd's, and otherwise left to other programs. Encrypted networks accept packets only from the tunnel.
@@ -40,38 +43,41 @@ created last would win.
 
 ``postrouting``: a container that reaches a published port on its own network through the host's address is
 masqueraded. Otherwise the reply would go to it directly, untranslated. With br_netfilter, the bridge
-translates the reply and the container keeps its address. On a Kubernetes network, packets that kube-proxy has
-translated are routed out through the host's own device. They keep the pod's address if br_netfilter is there
-to translate the bridged replies (``unmasqueraded``). Packets from the node itself to pods always get the
-node's overlay address (``nodes``): after kube-proxy's DNAT they still have a LAN address as their source, and
-the reply would leave through the backend's node.
+translates the reply and the container keeps its address.
 
-``uplink``: the kernel routes a published port's reply while it still has the container's address, so a rule
-such as ``from HOST_ADDRESS lookup 100`` would not apply. If the reply would leave by another interface than
-the request came from, the connection gets a label, and its replies get the host's address before they are
-routed. NAT later writes the same address again. The chain runs late, after other programs' reverse-path
-filters. For IPv4 the bridge must accept local source addresses (Link.accept_local), so ``containers`` drops
-such packets if they are addressed to the host itself.
+On a Kubernetes network, ``postrouting`` also sees the packets that kube-proxy has translated, which leave
+through the host's own device. With br_netfilter they keep the pod's address, because the bridge can translate
+the replies (set ``unmasqueraded``). Packets from the node itself to pods always get the node's overlay
+address as their source (set ``nodes``). Otherwise they would keep a LAN address, and the backend would reply
+through its own node, bypassing this node's NAT.
+
+``uplink``: makes a published port's replies obey the operator's routing rules, such as ``from HOST_ADDRESS
+lookup 100``. Such a rule normally does not match, because the kernel routes a reply while its source is still
+the container's address. So a connection gets a conntrack label if its replies would leave by a different
+interface than the request arrived on. The chain gives such replies the host's address before they are routed,
+and NAT later writes the same address again. The chain runs late, after other programs' reverse-path filters.
+For IPv4, the bridge must accept packets whose source is a host address (Link.accept_local). Containers could
+abuse that, so chain ``containers`` drops such packets if they are addressed to the host.
 
 ``uplink_errors``: if such a reply exceeds the uplink's MTU, the host's ICMP error has the uplink's address as
-its source, and the same routing rule would send it away from the container. It gets the client's address
-instead.
+its source, and the same routing rule would send it away from the container. So the error gets the client's
+address as its source instead.
 
 ``outward``: containers with routed addresses (``routed4``, ``routed6``) are still masqueraded towards
 members. Otherwise a member on the same overlay would drop their packets as forged.
 
-``leaving``: only a chain after masquerading can see which packets were translated. This second check costs
-0.2 us per round trip. Conntrack treats TCP segments outside their connection's window as invalid and does not
-translate them. Such a segment from a container would leave with the container's address, so it is dropped
-(``bare``). Such a segment for a container is delivered to the host instead, whose reset would end the
-container's connection, so the reset is dropped. The segment itself is not, because with asymmetric routes the
-host's own connections also look invalid.
+``leaving``: handles TCP segments outside their connection's window, which conntrack treats as invalid and
+does not translate. Only a chain that runs after masquerading can see which packets were translated. This
+extra chain costs 0.2 us per round trip. An invalid segment from a container would leave with the container's
+address, so it is dropped (chain ``bare``). An invalid segment for a container is delivered to the host
+instead. The host's reset would end the container's connection, so the reset is dropped. The incoming segment
+is not dropped, because with asymmetric routes the host's own connections also look invalid.
 
-``tunnelled``: stops local processes from sending VXLAN packets. At this hook the kernel still reports the
-VXLAN device as the input interface, which distinguishes its packets from those of a process. Packets in a VRF
-first appear with the VRF's device. Packets that this host routes or bridges for other machines have a foreign
-source address and no local socket. A process can use any IPv6 source address (IPV6_FREEBIND), but it has a
-socket.
+``tunnelled``: stops local processes from sending VXLAN packets. The kernel's own VXLAN packets pass, because
+their input interface is still the VXLAN device. Packets on a VRF device pass too, because they reach this
+hook a second time with the real device. Packets that this host forwards for other machines pass, because they
+have neither a local source address nor a local socket. Both tests are needed: a process can use any IPv6
+source address (IPV6_FREEBIND).
 
 Rules that every packet passes are ordered by cost. Comparisons come before set lookups (0.2 us each; entering
 a chain takes 0.1 us), so a device name's prefix is tested before the set of names. A frame's source MAC and
@@ -392,7 +398,7 @@ nd-neighbor-solicit, nd-neighbor-advert, nd-redirect } drop
 		drop
 	}
 """
-"""The bridge table. A container's IPv4 packet costs one set lookup, and one from the tunnel costs none.
+"""The bridge table. An IPv4 packet costs one set lookup from a container, and none from a VXLAN device.
 
 Frames that are neither ARP nor IP are dropped. That includes VLAN-tagged frames, whose payload would go
 unchecked.
@@ -457,7 +463,8 @@ def script(text: str, elements: Elements, table: str = names.MARK, sets: Mapping
 def network_elements(bridge: str, network: Network, also: Sequence[str] = ()) -> Elements:
     """Return the set elements of a network that has a bridge on this host.
 
-    ``also`` names the host's own device on the network, if any. Routed packets leave through that device.
+    ``also`` names the host's own device on the network, if any. The host routes packets into the network
+    through that device instead of the bridge.
     """
     devices = [name.encode() for name in (bridge, *also)]
     found = {element(name, device): b"" for name in ("bridges", "ways") for device in devices}
@@ -544,11 +551,11 @@ def loop_elements(host_if: str, endpoint: Endpoint) -> Elements:
 
 
 def own_port_elements(host_if: str, endpoint: Endpoint) -> Elements:
-    """Return the elements that mark a bridge port as the host's own.
+    """Return the elements for the bridge port that connects the host itself to a network (--host-access).
 
-    Such a port may also send packets that the host forwards. Its packets were tracked when they left the
-    host's stack, and br_netfilter must not track them again. The address elements only tell stale_flows.py
-    which addresses are in use.
+    The port's source addresses are not filtered, because the host also forwards packets through it. Conntrack
+    has already seen those packets in the host's stack, so br_netfilter must not track them again. The
+    elements with the host's addresses serve only to tell stale_flows.py that the addresses are in use.
     """
     name = host_if.encode()
     own = {element(for_ip("targets", ip), name, ip): b"" for ip in endpoint.ips}

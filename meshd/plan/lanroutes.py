@@ -1,8 +1,8 @@
 """Routes between the hosts of an ipvlan network in mode l3 or l3s.
 
-In these modes an endpoint answers no ARP, and its packets follow the host's routing table. So each host
-routes every remote endpoint's address to the parent of that endpoint's host. Hosts whose parents share no
-subnet get no such route: the routers between them need routes from the operator.
+In these modes an endpoint answers no ARP, and its packets follow the host's routing table. So each host needs
+a route to every remote endpoint. Its next hop is the address of the parent interface on the endpoint's host.
+Hosts whose parents share no subnet get no such route: the routers between them need routes from the operator.
 """
 
 import contextlib
@@ -32,7 +32,7 @@ def routes(view: View, members: Mapping[EndpointId, Endpoint]) -> Iterable[Route
 
 
 def advice(parent: str, next_hops: Sequence[str], ips: Iterable[bytes]) -> Iterator[str]:
-    """Yield messages telling the operator which routes to a new endpoint other machines need."""
+    """Yield messages that tell the operator how other machines can route to a new endpoint."""
     for ip in map(ip_address, ips):
         hop = next((each.ip for each in _parsed(next_hops) if each.version == ip.version), None)
         if hop is None:

@@ -3,14 +3,15 @@
 An interface normally derives its link-local address from its MAC (EUI-64), and the firewall knows that
 address in advance. NetworkManager, systemd-networkd and router software pick other addresses in fe80::/64.
 The rules here give each such address to the first MAC on the network that sends from it, and drop packets in
-which any other MAC uses or advertises it. Addresses of the EUI-64 form can never be claimed, which protects
-the gateway and all endpoints on every host.
+which any other MAC uses or advertises it. Addresses of the EUI-64 form can never be claimed this way, so no
+container can take the default link-local address of the gateway or of another endpoint.
 
 The kernel records the claims by itself, also from frames that arrive through the VXLAN device, so this works
 while the daemon is down. The daemon only deletes the claims of endpoints that are gone.
 
-Claims are per network. Not every kernel can match on a port's bridge, so the map ``scopes`` translates the
-port into a number, which the packet's mark carries from one lookup to the next.
+Claims are per network. Not every kernel can match on the bridge that a port belongs to. So the map ``scopes``
+gives each port its network's number, and the rules keep that number in the packet's mark while they look up
+the claim.
 """
 
 from collections.abc import Collection, Iterable, Iterator

@@ -113,7 +113,7 @@ def is_ours(name: str) -> bool:
 def _local_mac(seed: bytes) -> bytes:
     """Return a locally administered unicast MAC: 02, followed by 40 bits of the seed's BLAKE2b hash.
 
-    The seed is never an IP address, because addresses are reused and MACs must not be (moby #52661).
+    The seed is never an IP address, because addresses are reused and MACs must not be.
     """
     return b"\x02" + hashlib.blake2b(seed, digest_size=5).digest()
 
@@ -124,7 +124,7 @@ def endpoint_mac(endpoint: EndpointId) -> bytes:
 
 
 def id_with_mac(beginning: bytes, mac: bytes) -> EndpointId:
-    """Build a new id for an endpoint whose record was lost, such that it keeps its device names and MAC."""
+    """Build an id for an endpoint whose record was lost, from which its existing names and MAC derive."""
     return beginning + MAC_FOLLOWS + mac
 
 

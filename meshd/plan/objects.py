@@ -47,8 +47,8 @@ ATTACHED_KINDS = ("veth", *CONTAINER_DEVICE_KINDS)
 class Link(msgspec.Struct, frozen=True):
     """A network device.
 
-    A ``veth`` is the host end of a local endpoint's pair. Only an attach creates it, because only an attach
-    can move the other end into the container.
+    A ``veth`` is the host end of a local endpoint's pair. The reconciler never recreates it, because only an
+    attach can move the other end into the container.
 
     A ``macvlan`` or ``ipvlan`` is inside the container, which controls its settings. Only its existence is
     compared.
@@ -71,10 +71,10 @@ class Link(msgspec.Struct, frozen=True):
     # interface (arp_ignore 1, arp_announce 2, rp_filter 2).
     narrow: bool = False
     localnet: bool = False  # route_localnet, which ports published on 127.0.0.0/8 need
-    # The device accepts packets whose source is one of the host's addresses. The firewall's chain ``uplink``
-    # gives such a source to the replies of published ports.
+    # The device accepts packets whose source is one of the host's addresses. Published ports need this,
+    # because the firewall's chain ``uplink`` may give their replies the host's address before routing.
     accept_local: bool = False
-    quiet: bool = False  # the device sends no ICMP redirects, which would use up the ICMP error rate limit
+    quiet: bool = False  # send no ICMP redirects, so that they do not use up the rate limit for ICMP errors
     netfilter: bool = False  # a bridge passes its packets to br_netfilter, whatever the sysctls say
     parent: str | None = None  # the parent interface, if this is the host's own macvlan or ipvlan device
     mode: str | None = None  # the macvlan or ipvlan mode, as ip-link(8) names it
@@ -86,7 +86,7 @@ def container_device(name: str, kind: str, alias: str) -> Link:
 
 
 def made_by_attach(link: Link) -> bool:
-    """Return whether only an attach can create the device. If it is missing, it is only reported."""
+    """Return whether this is a container's device, which the reconciler cannot create if it is missing."""
     return link.kind in ATTACHED_KINDS and not link.peer and not link.parent
 
 
@@ -97,7 +97,7 @@ class PeerDevice(msgspec.Struct, frozen=True):
     up: bool  # both this interface and the host end are up
     ips: tuple[str, ...]
     mac: bytes
-    link: int  # the ifindex, in the host's namespace, of the host end or of a macvlan's parent
+    link: int  # the host-side ifindex: that of the veth's other end, or of a macvlan's parent
 
 
 class Addr(msgspec.Struct, frozen=True, order=True, gc=False):
@@ -129,7 +129,7 @@ class FdbKey(msgspec.Struct, frozen=True, order=True, gc=False):
     dev: str
     mac: bytes
     where: Where
-    to: bytes = b""  # the packed VTEP of a BROADCAST entry, of which there is one per host; otherwise b""
+    to: bytes = b""  # for a flood entry (MAC BROADCAST; one per remote host), the packed VTEP; otherwise b""
 
 
 BROADCAST = bytes(6)
@@ -137,7 +137,7 @@ BROADCAST = bytes(6)
 
 
 class FdbTarget(msgspec.Struct, frozen=True, gc=False):
-    """The destination of an FDB entry. Without ``nhid`` or ``dst``, it is simply the entry's device."""
+    """The destination of an FDB entry. If neither ``nhid`` nor ``dst`` is set, it is the entry's device."""
 
     nhid: int | None = None  # a nexthop id, only in entries written by earlier versions
     dst: bytes | None = None  # a packed VTEP address

@@ -37,12 +37,12 @@ class Part(msgspec.Struct):
 
     id: NetworkId
     kernel: Kernel = msgspec.field(default_factory=Kernel)
-    # Why an endpoint, or the whole network, has no FDB and neighbour entries; keyed by its id.
+    # Endpoint id -> why it has no FDB and neighbour entries. The network's id means that none has any.
     omitted: dict[bytes, Finding] = {}
     disputed: set[EndpointId] = set()  # omitted endpoints whose address or MAC another endpoint has
-    unknown: bool = False  # too little is known about the network, so its existing kernel objects are kept
-    # Maps local endpoints' MACs and packed addresses to their ids, to detect conflicts. Those of remote
-    # endpoints are looked up in the FDB and neighbour entries instead.
+    unknown: bool = False  # a record that the network needs is missing, so its kernel objects are left alone
+    # Maps local endpoints' MACs and packed addresses to their ids, to detect conflicts. Remote endpoints'
+    # MACs and addresses are looked up in the FDB and neighbour entries instead.
     claims: dict[bytes, EndpointId] = {}
     # The objects in ``kernel`` that belong to no endpoint, such as the bridge and the VXLAN device.
     devices: Kernel = msgspec.field(default_factory=Kernel)
@@ -55,7 +55,7 @@ class Part(msgspec.Struct):
     broadcast: bool = False  # broadcast and multicast frames are copied to each host in ``users``
     vteps: dict[HostId, bytes] = {}  # the VTEP of each host in ``users``; filled only if ``broadcast`` is set
     served: bool = False  # the network has services
-    services: dict[bytes, list[NeighKey]] = {}  # the neighbour entries in ``kernel`` of each service
+    services: dict[bytes, list[NeighKey]] = {}  # service id -> its neighbour entries in ``kernel``
     device: str = ""
     bridge: str = ""
 
@@ -66,7 +66,8 @@ class Part(msgspec.Struct):
 def add_local(part: Part, id_: EndpointId, endpoint: Endpoint) -> None:
     """Add a local endpoint and claim its MAC and addresses.
 
-    A local endpoint wins any conflict with a remote one, because meshd does not take its interface down.
+    A local endpoint wins any conflict with a remote one, because the local container's interface stays up and
+    keeps using the address.
     """
     part.local[id_] = endpoint
     for claim in (endpoint.mac, *endpoint.ips):
@@ -84,7 +85,7 @@ def remove_local(part: Part, id_: EndpointId) -> None:
 
 
 def add_remote(part: Part, view: View, id_: EndpointId, endpoint: Endpoint) -> None:
-    """Add the entries of a remote endpoint that has none yet, or a finding that explains their absence.
+    """Add a new remote endpoint's FDB and neighbour entries, or note in ``part.omitted`` why it gets none.
 
     Local endpoints are ignored.
     """
@@ -132,7 +133,7 @@ def _rivals(part: Part, endpoints: Mapping[EndpointId, Endpoint]) -> list[Endpoi
 def _add_rows(
     part: Part, endpoints: Mapping[EndpointId, Endpoint], targets: Mapping[HostId, FdbTarget]
 ) -> None:
-    """Add the endpoints' entries table by table, which is faster than endpoint by endpoint."""
+    """Add all the endpoints' FDB entries, then all their neighbour entries, which is the faster order."""
     fdb, neigh, device, bridge = part.kernel.fdb, part.kernel.neigh, part.device, part.bridge
     for of in endpoints.values():
         fdb[FdbKey(device, of.mac, "self")] = targets[of.host]
@@ -168,7 +169,7 @@ def _target(part: Part, view: View, host: HostId) -> FdbTarget | str | None:
 
 
 def add_service(part: Part, id_: bytes, service: Service) -> Kernel:
-    """Add the neighbour entries of a service's addresses, and return them. An endpoint wins any conflict."""
+    """Add and return the neighbour entries of a service's addresses, except any that an endpoint uses."""
     keys = [NeighKey(part.bridge, ip) for ip in service.ips if ip not in part.claims]
     part.services[id_] = [key for key in keys if key not in part.kernel.neigh]
     rows = Kernel(neigh=dict.fromkeys(part.services[id_], SERVICES_MAC))
@@ -182,7 +183,7 @@ def remove_service(part: Part, id_: bytes) -> Kernel:
 
 
 def add_service_macs(part: Part, view: View) -> None:
-    """Add an overlay's FDB entries for SERVICES_MAC and, with a published service, each ``entry_mac``."""
+    """Add FDB entries for the services' MAC and, if a service is published, each host's ``entry_mac``."""
     fdb = part.kernel.fdb
     fdb[FdbKey(part.device, SERVICES_MAC, "master")] = _ON_BRIDGE
     for host in view.hosts if view.served[part.id] else ():
@@ -229,7 +230,7 @@ def remote_rows(part: Part, id_: EndpointId) -> Kernel:
 def has_conflict(part: Part, id_: EndpointId, endpoint: Endpoint | None) -> bool:
     """Return whether the network has a MAC or address conflict, or ``endpoint`` would cause one.
 
-    In that case, the winner can only be determined from all of the network's endpoints.
+    If so, the caller must recompute the whole network to decide which endpoint keeps the MAC or address.
     """
     return bool(part.disputed) or (endpoint is not None and _is_taken(part, id_, endpoint))
 

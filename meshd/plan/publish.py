@@ -57,7 +57,7 @@ class Publication(msgspec.Struct, frozen=True):
         return cls(family, packed, int(first), int(inner), count, PROTOCOLS[protocol])
 
     def __str__(self) -> str:
-        """Return the form that is stored and shown: always with a protocol, and with no one-port ranges."""
+        """Return the canonical text, such as ``8080:80/tcp``, which records store and commands show."""
         if self.address is not None:
             ip = ipaddress.ip_address(self.address)
             where = f"[{ip}]:" if ip.version == 6 else f"{ip}:"
@@ -132,7 +132,7 @@ class PortIndex(Generic[Owner]):
         for protocol, stretch in _stretches(wanted):
             for owner, one in self._filed.get((protocol, stretch), ()):
                 port = one.clash(wanted)
-                # Ranges may share several buckets, so report a conflict only in that of its first port.
+                # Two ranges may share several buckets. Report them only in that of their first common port.
                 if port is not None and port // _STRETCH == stretch:
                     yield owner, one
 

@@ -3,8 +3,8 @@
 This module does not know which records exist, or whether the rebuilt ones may be written.
 
 Some information cannot be recovered. The kernel stores no names, labels, ranges or exclusions, and only the
-first bytes of a veth's endpoint id. It also does not show whether a permission came from the network or from
-the endpoint.
+first bytes of a veth's endpoint id. It also does not show whether an ``allow`` permission was set on the
+network or on the endpoint.
 """
 
 import ipaddress
@@ -76,7 +76,10 @@ def is_recovered(attachment: Attachment) -> bool:
 def running(
     kernel: Kernel, mark: str, far_ends: Mapping[str, PeerDevice | None], devices: Mapping[int, str]
 ) -> list[RunningEndpoint]:
-    """Return the endpoints in ``far_ends`` that are in use. ``devices`` maps every ifindex to its name.
+    """Return the endpoints that containers are using.
+
+    ``far_ends`` maps each endpoint's device to its interface inside the container, and ``devices`` maps every
+    ifindex to its name.
 
     Devices left by an interrupted attach are skipped. Their container end is either still in this namespace,
     or down and without an address.
@@ -100,7 +103,7 @@ def running(
             place = (id_, network, device, far.name, far.mac, has)
             found.append(RunningEndpoint(*place, parent=devices.get(far.link, ""), parent_index=far.link))
         elif device in macs and (far.up or has):
-            ips = ips or has  # ``ips`` is empty if the firewall was flushed
+            ips = ips or has  # if the firewall was flushed, fall back to the interface's own addresses
             ports = _joined({len(ip): published[ip] for ip in ips})
             found.append(
                 RunningEndpoint(id_, network, device, far.name, macs[device], ips, ports, allow[device])
@@ -139,7 +142,7 @@ def _published(kernel: Kernel) -> dict[bytes, set[publish.Publication]]:
 
 
 def _joined(ports: Mapping[int, set[publish.Publication]]) -> tuple[str, ...]:
-    """Format an endpoint's published ports. ``ports`` is keyed by the length of each of its addresses."""
+    """Format an endpoint's published ports. ``ports`` is keyed by address length: 4 for IPv4, 16 for IPv6."""
     found = [
         one if all(one in others for others in ports.values()) else replace(one, family=_family(length))
         for length, some in ports.items()
@@ -283,6 +286,10 @@ def is_tunnelled(link: Link) -> bool:
 
 
 def knew_others(kernel: Kernel, vteps: Iterable[bytes]) -> bool:
-    """Return whether the kernel has a remote FDB entry, or accepts VXLAN from a host not in ``vteps``."""
+    """Return whether the kernel shows that this host has had peers.
+
+    The signs are an FDB entry for a remote endpoint, or a firewall that accepts VXLAN packets from an address
+    that is not in ``vteps``.
+    """
     strangers = {*_keys(kernel, ("members4", "members6"))} - {*vteps}
     return bool(strangers) or any(key.where == "self" for key in kernel.fdb)

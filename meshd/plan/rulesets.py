@@ -4,8 +4,8 @@ A feature declares constant rules, and expresses everything that changes as set 
 writes the elements by netlink, so a change costs the same whatever the size of the tables
 (kernel/firewall/rulesets.py). docs/dataplane.md describes the life cycle of the tables.
 
-A chain must not name a device, as netdev hooks do. Linux 6.1 refuses such a chain while the device is
-missing, so a ruleset that the operator has saved would not load at the next boot.
+A chain must not be bound to a device, as chains of the netdev family are. Linux 6.1 refuses such a chain
+while the device is missing, so a ruleset that the operator has saved would not load at the next boot.
 """
 
 from collections.abc import Callable, Hashable, Mapping
@@ -23,17 +23,17 @@ OnAttach = Callable[[EndpointId, Endpoint, Attachment], AbstractContextManager[o
 
 
 class Ruleset:
-    """One feature's tables, which exist while it wants at least one element. Use it on the event loop only.
+    """One feature's nftables tables, which exist only while they have set elements. Not thread-safe.
 
     * ``name`` is a lowercase word. The tables are called ``meshd_NAME``.
     * ``sets`` declares the sets and maps. In the kernel, and so in ``chains``, their names start with ``m_``.
     * ``chains`` maps each table's family to the text of its chains, whose names must start with ``m_`` too.
-    * ``on_attach`` returns a context manager, which is entered before a new local endpoint's port exists and
-      left after its records are written or the attach has failed. If the kernel refuses the elements that
-      are put on entry, the attach fails.
+    * ``on_attach`` returns a context manager that wraps an attach. It is entered before the endpoint's bridge
+      port exists, and exited when the records are written or the attach has failed. It may ``put`` elements
+      on entry. If the kernel refuses those, the attach fails.
     * ``from_records`` says that the elements follow from the cluster's records. Elements found in the kernel
-      at start-up then stay until this host is in sync, because it may have lost records. Otherwise the
-      tables are left alone until the first ``put``, and then get exactly the wanted elements.
+      at start-up then stay until this host is in sync, because it may have lost records. If ``from_records``
+      is false, the tables are left alone until the first ``put``, and then get exactly the wanted elements.
     """
 
     def __init__(
@@ -61,7 +61,7 @@ class Ruleset:
         self.from_records = from_records
         self.active = from_records  # until this is true, the reconciler leaves the tables alone
         self.error: KernelError | None = None  # why the last write failed, until a retry succeeds
-        self.revision = 0  # counts the calls of ``defer``, and those of ``put`` that changed something
+        self.revision = 0  # incremented by ``defer``, and by each ``put`` that changes something
         self.on_change: Callable[[], None] = lambda: None  # set by the reconciler
         self._by_owner: dict[Hashable, Mapping[Element, bytes]] = {}
         self._owners: dict[Element, dict[Hashable, bytes]] = {}
@@ -82,10 +82,11 @@ class Ruleset:
         return elements.encode(self.sets[name].data, fields)
 
     def put(self, owner: Hashable, wanted: Mapping[Element, bytes]) -> None:
-        """Replace all elements of ``owner``, such as an endpoint's id. The caller must not modify ``wanted``.
+        """Replace the elements that ``owner`` wants. ``owner`` is any key, such as an endpoint's id.
 
-        An element stays while any owner wants it. If owners disagree about its data, the one that added it
-        last wins. All changes made before the caller next awaits reach the kernel in one transaction.
+        The caller must not modify ``wanted`` afterwards. An element stays while any owner wants it. If owners
+        disagree about its data, the one that added it last wins. All changes made before the caller next
+        awaits reach the kernel in one transaction.
         """
         before = self._by_owner.pop(owner, {})
         if wanted:

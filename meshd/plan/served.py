@@ -1,8 +1,8 @@
 """The devices and neighbour entries that services need. Their nftables rules are in meshd/services.
 
-A service's addresses have neighbour entries that lead to SERVICES_MAC. The bridge answers ARP and
-neighbour discovery from an entry only if the MAC is behind a port with ``neigh_suppress``. On an overlay that
-is the VXLAN device. A ``bridge`` network gets a veth pair for the purpose, which stays down.
+A service's addresses have neighbour entries that lead to SERVICES_MAC. The bridge answers ARP and neighbour
+discovery from an entry only if the MAC is behind a port with ``neigh_suppress``. On an overlay that is the
+VXLAN device. A ``bridge`` network has none, so it gets a dummy port: a veth pair that stays down.
 """
 
 import hashlib

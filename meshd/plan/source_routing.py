@@ -4,21 +4,22 @@ A container answers a connection to a published port from the address that recei
 belongs to only one network, so the reply might leave through a different network, which would drop it as
 forged. This module computes the policy routing tables and rules that prevent this.
 
-It does not decide whether a container needs them. A container with a single uplink does not, and only code
-that can see its namespace knows that (kernel/devices/inside.py).
+It does not decide whether a container needs them. A container that can send through only one interface does
+not, but only code inside its namespace can see that (kernel/devices/inside.py).
 
 The rules come after the container's own rules and just before the main table, in this order:
 
-1. A server's replies leave through the interface that has their source address, even if the client is on a
-   network to which the container has another interface. With two interfaces on one network, each address
-   reaches that network's subnets through its own interface; the main table would always choose the first.
+1. A server's replies leave through the interface that has their source address, even if another interface is
+   directly connected to the client's network. If two interfaces are on one network, all packets to that
+   network leave through the interface that has their source address. The main table would always choose the
+   first interface.
 2. All other packets try the main table first, ignoring its default routes.
 3. Packets from the endpoint's address leave through its network. Most UDP servers set no source address, so
    their replies are matched by source port.
 
-Ahead of these, DNS queries for the host's resolvers leave through the endpoint, so that the name server sees
-them whichever network has the default route. A socket that already has another source address is not
-affected.
+Before all of these come the rules for DNS. They send queries for the host's resolvers through the endpoint's
+interface, so that meshd's name server gets them whichever network has the default route. A socket that
+already has another source address is not affected.
 """
 
 import zlib
@@ -78,7 +79,8 @@ class Way(msgspec.Struct, frozen=True):
     prefixes: list[str]
     gateway: str | None
     rules: list[Rule]
-    # The rules for DNS queries. They are not in ``rules`` because an older meshctl ignores Rule.resolver.
+    # The rules for DNS queries. They are separate from ``rules`` because an older meshctl would install them
+    # without their ``resolver`` condition.
     query_rules: list[Rule] = []
 
 
@@ -110,7 +112,7 @@ def ways(
         prefixes = [subnet.cidr for subnet in network.subnets if (":" in subnet.cidr) == (version == 6)]
         to_neighbours = [Rule(SERVERS, table, source, specific=True)] if shared else []
         if version not in outward:
-            if shared:  # no gateway is needed, because this Way's only rule ignores default routes
+            if shared:  # route only the network's own subnets, which needs no gateway
                 yield Way(version, endpoint.ifname, table, prefixes, None, to_neighbours)
             continue
         rules = [

@@ -17,7 +17,7 @@ from meshd.plan.objects import Finding
 from meshd.state.networks.encrypted import tunnel_room
 
 SITE = bytes.fromhex("fd6d65736864")  # a unique local prefix (RFC 4193) whose random part is "meshd"
-PREFIX_BITS = 80  # a tunnel address is an 80-bit prefix (SITE, cluster mark) plus the start of a host id
+PREFIX_BITS = 80  # SITE and 32 bits of the cluster's id; the first 48 bits of a host's id follow
 _ID_BYTES = 6
 LOCAL_TABLE = 255  # the routing table that the kernel consults first
 
@@ -63,7 +63,7 @@ class Tunnel(msgspec.Struct, frozen=True):
 
     @property
     def prefix(self) -> bytes:
-        """The destination prefix of the route into the tunnel and of the barrier routes."""
+        """The prefix that contains the tunnel addresses of all the cluster's hosts."""
         return prefix(self.address)
 
 
@@ -82,7 +82,7 @@ class TunnelState(msgspec.Struct, frozen=True):
     """The actual state of the tunnel."""
 
     device: Device | None = None  # None if the device does not exist
-    routes: frozenset[str] = frozenset()  # which of the objects named in ROUTES exist in the kernel
+    routes: frozenset[str] = frozenset()  # the members of ROUTES (address, routes, rule) that exist
     peers: Mapping[bytes, SeenPeer] = {}
 
 
@@ -130,12 +130,12 @@ def wanted(
 ) -> Tunnel | None:
     """Return the desired tunnel, or None until this host's own record is known.
 
-    No network is programmed before then either. ``key`` and ``port`` are this host's, and ``cluster`` comes
-    from names.cluster_mark.
+    ``key`` and ``port`` are this host's WireGuard public key and port, and ``cluster`` comes from
+    names.cluster_mark.
 
-    All ``hosts`` become peers, so a host's key is already known when it sends its first packet on a network.
-    If this host is behind NAT, ``called`` holds the hosts that share an encrypted network with it. They get
-    keepalives, because they can reach this host only if it sends first and keeps sending.
+    All ``hosts`` become peers, so that WireGuard already knows a host's key when that host starts using a
+    network. If this host is behind NAT, ``called`` holds the hosts that share an encrypted network with it.
+    They get keepalives, because they can reach this host only if it sends first and keeps sending.
     """
     mine = hosts.get(me)
     if mine is None:
@@ -160,8 +160,8 @@ def wanted(
 def steps(want: Tunnel, seen: TunnelState, told: Tunnel | None, *, deletions: bool) -> Steps:
     """Compute the changes needed to turn ``seen`` into ``want``.
 
-    ``told`` is this daemon's previous desired state. An unwanted peer that was not in it is removed only if
-    ``deletions`` is true, so a daemon that has lost its state does not disconnect any host.
+    ``told`` is this daemon's previous desired state. A peer that is in neither ``want`` nor ``told`` is
+    removed only if ``deletions`` is true. So a daemon that has lost its state does not disconnect any host.
     """
     known = told.peers if told is not None else {}
     return Steps(
@@ -185,7 +185,7 @@ def _differs(peer: Peer, seen: SeenPeer | None) -> bool:
 def unanswered(want: Tunnel, seen: TunnelState) -> frozenset[bytes]:
     """Return the keys of peers that do not answer the keepalives that this host sends from behind NAT.
 
-    A live peer stays silent only if both hosts block incoming packets.
+    If such a peer is alive, the cause is that both hosts block incoming packets.
     """
     silent = (key for key, peer in seen.peers.items() if peer.silent_s > SILENT_S)
     return frozenset(key for key in silent if key in want.peers and want.peers[key].keepalive)

@@ -27,7 +27,7 @@ V = TypeVar("V")
 
 
 class View(msgspec.Struct, frozen=True):
-    """The inputs of a plan. The mappings may be live, so readers must neither keep nor modify them."""
+    """The inputs of the desired state. Do not keep or modify the mappings: they may be the daemon's own."""
 
     me: HostId
     cluster: str  # from names.cluster_mark
@@ -42,12 +42,12 @@ class View(msgspec.Struct, frozen=True):
     source: "View | None" = None  # for a view made by ``narrow``: the live view that it was taken from
     open_forward: bool = True  # meshd may add accept rules to other firewalls' forward chains
     bridges: Mapping[bytes, Bridge] = {}  # LAN bridges, by id
-    # Local endpoints to program before their records are written. Copies of the view merge them into
-    # ``endpoints`` and ``attachments``.
+    # Endpoints that are being attached: the kernel is programmed before their records are written. ``frozen``
+    # and ``narrow`` merge them into ``endpoints`` and ``attachments``.
     coming: Mapping[EndpointId, tuple[Endpoint, Attachment]] = {}
     kept: frozenset[NetworkId] = frozenset()  # networks that have running containers but no record
     bridge_netfilter: bool = False  # the kernel has br_netfilter
-    services: Mapping[bytes, Service] = {}  # keyed by id; ``narrow`` keeps only those whose id it is given
+    services: Mapping[bytes, Service] = {}  # by id; ``narrow`` filters these like endpoints
     served: Mapping[NetworkId, bool] = {}  # the networks with services, and whether any is published
 
     def frozen(self) -> "View":
@@ -73,7 +73,7 @@ class View(msgspec.Struct, frozen=True):
         return msgspec.structs.replace(copy, services=services)
 
     def whole(self) -> "View":
-        """Return a complete view. For a narrow view, this copies the current state. Safe on any thread."""
+        """Return a view with all endpoints. After ``narrow``, this makes a fresh copy. Thread-safe."""
         return self if self.source is None else self.source.frozen()
 
     def _copy(

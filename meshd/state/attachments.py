@@ -21,7 +21,7 @@ class AttachmentIndex(IndexedDict[EndpointId, Attachment]):
     """This host's attachments. Callers must not modify the sets that the methods return."""
 
     def at(self, boot_id: str, place: Place) -> Set[EndpointId]:
-        """Return the endpoints with this namespace and interface. Only earlier versions created several."""
+        """Return the endpoints with this namespace and interface name. Only old versions made duplicates."""
         return self._under((boot_id, place))
 
     def within(self, boot_id: str, cookie: int) -> Set[EndpointId]:
@@ -29,7 +29,7 @@ class AttachmentIndex(IndexedDict[EndpointId, Attachment]):
         return self._under((boot_id, cookie))
 
     def beside(self, attachment: Attachment) -> Set[EndpointId]:
-        """Return the endpoints in the same namespace as ``attachment``, including its own."""
+        """Return all endpoints in the network namespace of ``attachment``."""
         return self._under((attachment.boot_id, _namespace(attachment)))
 
     def owned(self, owner: str) -> Set[EndpointId]:

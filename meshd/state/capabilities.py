@@ -1,8 +1,8 @@
 """Which optional features each member's version supports, so that a feature is used only when all do.
 
-The feature list is in MemberFacts, which a daemon rewrites at every start, so the list disappears when a host
-is rolled back to an earlier version. In HostFacts, the earlier version would preserve it. A member that is
-down keeps the list of its last run.
+The list is in MemberFacts, which a daemon rewrites at every start. So it disappears, as it should, when a
+host is rolled back to an earlier version. HostFacts would not do, because earlier versions preserve the
+fields in it that they do not know. A member that is down keeps the list of its last run.
 """
 
 from collections.abc import Collection, Iterable
@@ -12,7 +12,7 @@ from meshd.model import HostId, text_first
 from meshd.swim.members import Member, State
 
 SUPPORTED: tuple[str, ...] = (
-    # One name per line. Keep names short: a message that suspects a host must fit them all in one datagram.
+    # One name per line. Keep names short: a gossiped suspicion carries the whole list in one datagram.
     "grants",  # does not rely on other hosts confirming grants (state/addresses/confirm.py)
     "health",  # runs health checks, and drains endpoints on another host's request
     "policy",  # enforces network policy, and withdraws policy records that an expelled host wrote

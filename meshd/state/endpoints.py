@@ -1,4 +1,4 @@
-"""Indexes endpoints by network and host, so that listing one host's or network's needs no full scan."""
+"""Indexes endpoints by network and host, so that those of one network or host are found without a scan."""
 
 from collections import Counter
 from collections.abc import Iterator, Set

@@ -9,7 +9,7 @@ V = TypeVar("V")
 
 
 class IndexedDict(dict[K, V], ABC):
-    """A dict that also indexes its values by label.
+    """A dict that also indexes its values under secondary keys, which ``_labels`` returns.
 
     Modify it only with ``d[key] = value``, ``del`` and ``pop``; other methods bypass the index. ``copy``
     returns a plain dict and is atomic, which plan/view.py relies on.
@@ -21,7 +21,7 @@ class IndexedDict(dict[K, V], ABC):
 
     @abstractmethod
     def _labels(self, value: V) -> Iterable[Hashable]:
-        """Return the labels under which a value is indexed."""
+        """Return the secondary keys under which a value is indexed."""
 
     def _under(self, label: Hashable) -> Set[K]:
         """Return the keys of the values that have ``label``. The caller must not modify the result."""

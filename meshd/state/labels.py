@@ -39,7 +39,7 @@ def check_label(key: str, value: str) -> str:
 
 
 def from_mapping(labels: Mapping[str, str]) -> Labels:
-    """Validate labels and return them in a record's form. Raises BadRequest."""
+    """Validate labels and return them as sorted "key=value" strings. Raises BadRequest."""
     if len(labels) > LABELS_MAX:
         raise BadRequest(f"{len(labels)} labels were given; the limit is {LABELS_MAX}")
     found = tuple(sorted(check_label(key, value) for key, value in labels.items()))
@@ -65,12 +65,12 @@ def split_invalid(labels: Mapping[str, str]) -> tuple[dict[str, str], list[str]]
 
 
 def with_prefix(options: Mapping[str, str], prefix: str) -> dict[str, str]:
-    """Return the labels among a runtime's options: those whose key has ``prefix``, which is removed."""
+    """Return the options whose key starts with ``prefix``, with that prefix removed."""
     return {key.removeprefix(prefix): value for key, value in options.items() if key.startswith(prefix)}
 
 
 def parse(texts: Iterable[str]) -> Labels:
-    """Validate "key=value" strings and return them in a record's form. Raises BadRequest."""
+    """Validate "key=value" strings and return them sorted, as a record stores them. Raises BadRequest."""
     labels: dict[str, str] = {}
     for text in texts:
         key, equals, value = text.partition("=")

@@ -1,8 +1,8 @@
 """Names the endpoints of Kubernetes pods, so that pods in different namespaces cannot collide.
 
-A pod's endpoint is called POD.NAMESPACE.pod. The namespace is recorded nowhere else, so hosts that know
-nothing about namespaces answer the full name and never the bare one. The suffix is not a real top-level
-domain, so a pod `wiki.example` in the namespace `org` cannot take over a public name.
+A pod's endpoint is called POD.NAMESPACE.pod. The namespace is recorded nowhere else, so hosts whose version
+knows no namespaces answer DNS queries for the full name, and never for POD alone. The suffix is not a real
+top-level domain, so a pod `wiki.example` in the namespace `org` cannot take over a public name.
 """
 
 import hashlib
@@ -15,11 +15,11 @@ NAME_MAX_CHARS = 63  # the longest endpoint name; Kubernetes allows 253 for a po
 NAMESPACE_MAX_CHARS = 40  # leaves at least 18 characters of the endpoint name for the pod's name
 
 CLUSTER_DNS_NAMESPACE = "kube-system"
-"""The namespace of cluster DNS, which forwards all pods' queries, so its clients get no bare pod names."""
+"""Pods here cannot look up bare pod names, because cluster DNS forwards queries from all namespaces."""
 
 
 def full_name(pod: str, namespace: str) -> str:
-    """Return the name of a pod's endpoint. A part that is too long is cut and ends in a hash of the whole."""
+    """Return the name of a pod's endpoint. An overlong pod or namespace name is shortened with a hash."""
     tail = f".{_fit(namespace, NAMESPACE_MAX_CHARS)}{SUFFIX}"
     return _fit(pod, NAME_MAX_CHARS - len(tail)) + tail
 

@@ -2,12 +2,12 @@
 
 The higher Version wins, regardless of who delivers the records and in which order. So merging needs no clock.
 
-Tombstones are also collected without clocks. Each origin host numbers its ENDPOINT records and publishes a
-*floor* in its HOST record, after rewriting all its live records with higher numbers. Records at or below
-their origin's floor are void: they are dropped and refused, so a host that returns after months cannot revive
-them. All endpoint records of a forgotten host are void too. The tombstone of an endpoint that has moved
-between hosts is kept above every floor, because an older record from its former host may still be live
-somewhere.
+Tombstones are also collected without clocks. Each host numbers the ENDPOINT records that it writes. To get
+rid of its tombstones, it rewrites its live records with higher numbers, and then publishes a *floor* in its
+HOST record. Records numbered at or below their writer's floor are void: they are dropped and refused, so a
+host that returns after months cannot revive them. All endpoint records of a forgotten host are void too. The
+tombstone of an endpoint that has moved between hosts is renumbered like a live record and so never dropped,
+because an older record from its former host may still be live somewhere.
 
 A record that an expelled host wrote can be *withdrawn*. For that purpose, the store remembers recently
 replaced records.
@@ -24,8 +24,8 @@ from meshd.config import TOMBSTONES_MIN
 from meshd.model import FIRST_LOCAL_KIND, MOVED, RESTORABLE, Body, HostFacts, HostId, Item, Key, Kind, Version
 from meshd.spread.digest import DigestTable
 
-# Replaced versions are kept for this many recently changed records. If any other record is withdrawn, its
-# earlier version must come from a peer.
+# This many recently changed records keep their previous versions, so that an expelled host's write can be
+# undone. For any other record, the previous version must come from a peer.
 HISTORY_KEYS = 1024
 HISTORY_DEPTH = 8
 
@@ -105,7 +105,11 @@ class Store:
         return item.body.floor if item is not None and isinstance(item.body, HostFacts) else 0
 
     def void(self, item: Item) -> bool:
-        """Return whether an endpoint record is at or below its floor, or from a forgotten or barred host."""
+        """Return whether an endpoint record is void.
+
+        It is void if its sequence number is at or below its writer's floor, or if the writer is forgotten or
+        not admitted to the cluster.
+        """
         return item.kind == Kind.ENDPOINT and (
             item.seq <= self.floor(item.origin)
             or item.origin in self._kinds[Kind.FORGOTTEN]
@@ -118,7 +122,10 @@ class Store:
         return (mine is None or item.version > mine.version) and not self.void(item)
 
     def merge(self, item: Item) -> list[Change]:
-        """Store a record if it is newer and not void. Returns its Change, then any it caused; else []."""
+        """Store a record if it is newer and not void, and return the changes, or [] if it is refused.
+
+        The record's own Change comes first. Any others are endpoint records that it has made void.
+        """
         if not self.newer(item):
             return []
         key, kind = item.key, self._kinds[item.kind]
@@ -144,8 +151,7 @@ class Store:
 
     def _remember(self, item: Item) -> None:
         replaced = [*self._history.pop(item.key, ()), item]
-        # Evict a version by the most frequent writer, so that one host cannot push out all other hosts'
-        # versions.
+        # Drop the oldest version from the host that wrote the most, so that one host cannot fill the history.
         if len(replaced) > HISTORY_DEPTH:
             writers = [each.version.writer for each in replaced]
             del replaced[writers.index(max(writers, key=writers.count))]
@@ -207,10 +213,10 @@ class Store:
     def collect(self, me: HostId) -> list[Item]:
         """Return the records to write so that this host's tombstones can be dropped, or [] if few exist.
 
-        Collection takes two calls. The first rewrites the live records, and the tombstones of MOVED
-        endpoints, with sequence numbers above all other tombstones. The second raises the floor. In between,
-        the caller must wait for the rewritten records to spread: a host that received the new floor first
-        would briefly remove live endpoints.
+        Collection takes two calls. The first rewrites the live records, and the tombstones of endpoints that
+        have moved between hosts, with sequence numbers above all other tombstones. The second raises the
+        floor. In between, the caller must wait for the rewritten records to spread: a host that received the
+        new floor first would briefly remove live endpoints.
         """
         endpoints = self._kinds[Kind.ENDPOINT]
         own = [endpoints[i] for i in sorted(self._by_origin.get(me, ()))]

@@ -1,8 +1,8 @@
 """Compares the desired and actual kernel state, and returns the ops to apply, in order.
 
-The firewall comes before the devices that it protects, and an FDB entry after the device that it points to.
-Neighbour entries come last, so that ARP is answered only once frames can be delivered. Deletions follow in
-reverse order, so a port is filtered for as long as it exists.
+The firewall is written before the devices that it protects, and an FDB entry after its device. Neighbour
+entries come last, so that ARP is answered only once frames can be delivered. Deletions follow in reverse
+order, so a port is filtered for as long as it exists.
 
 This module also knows which objects the kernel deletes along with a device. It does not know why an object is
 desired, and it applies nothing.
@@ -22,7 +22,7 @@ from meshd.plan.objects import BROADCAST, CONTAINER_DEVICE_KINDS, FdbKey, FdbTar
 LINK_ORDER = {"bridge": 0, "vxlan": 1, "veth": 2, "macvlan": 3, "ipvlan": 3}
 """The order of creation: a bridge comes before its ports."""
 
-MANY_ROWS = 10_000  # the fewest FDB entries worth one bulk op; below this, single ops take only milliseconds
+MANY_ROWS = 10_000  # this many FDB entries are written as one op; with fewer, that saves little time
 
 
 def diff(
@@ -30,13 +30,14 @@ def diff(
 ) -> list[Op]:
     """Return the ops that turn ``actual`` into ``desired``. The list is empty if they are equal.
 
-    If ``deletions`` is false, only objects in ``gone`` are deleted. Those objects belonged to one of this
-    host's records that has since been removed.
+    If ``deletions`` is false, only objects in ``gone`` are deleted. They are safe to delete, because they
+    belonged to a record of this host that has been removed.
 
-    A missing veth is not created (see objects.Link), and its entries are postponed until it exists.
+    A container's missing veth is not created, because only an attach can do that. The FDB entries on that
+    veth are postponed until it exists.
 
-    With ``in_bulk``, if at least MANY_ROWS entries are desired and ``actual`` has none, they become a single
-    op that shares its dicts with ``desired``.
+    ``in_bulk`` speeds up filling an empty kernel: if at least MANY_ROWS FDB entries are desired, all FDB and
+    neighbour entries become one PutRows op. That op shares its dicts with ``desired``.
     """
     renamed = renames(desired, actual)
     if renamed:
@@ -72,7 +73,7 @@ def _without_lan_bridges(actual: Kernel, gone: Kernel | None) -> Kernel:
 
 
 def renames(desired: Kernel, actual: Kernel) -> dict[str, str]:
-    """Find devices that have been renamed, by alias and kind. Returns current name -> correct name.
+    """Return current name -> correct name for renamed devices, which are recognised by alias and kind.
 
     Recreating them instead would lose their addresses and entries.
     """
@@ -89,7 +90,7 @@ def renames(desired: Kernel, actual: Kernel) -> dict[str, str]:
 
 
 class _Loss:
-    """Predicts which entries the kernel drops when devices are repaired, and which cannot be written."""
+    """Predicts which entries will be lost when devices are repaired, and which devices will stay missing."""
 
     def __init__(self, desired: Kernel, actual: Kernel) -> None:
         self.remade: set[str] = set()
@@ -147,7 +148,7 @@ def _links(desired: Kernel, actual: Kernel, loss: _Loss) -> Iterator[Op]:
 
 
 def _on_devices(desired: Kernel, actual: Kernel, loss: _Loss) -> Iterator[Op]:
-    """Add addresses, and then the routes that use them as their source."""
+    """Yield the ops that add addresses, and then routes, which may use those addresses as their source."""
     for kind, put in ((kinds.ADDR, ops.PutAddr), (kinds.ROUTE, ops.PutRoute)):
         there = kind.of(actual)
         for key in sorted(kind.of(desired)):
@@ -186,10 +187,10 @@ def _rows(desired: Kernel, actual: Kernel, loss: _Loss) -> Iterator[Op]:
 
 
 def _off_nexthops(desired: Kernel, rows: Mapping[FdbKey, FdbTarget]) -> Iterator[Op]:
-    """Migrate FDB entries from an earlier version's nexthops to plain VTEP addresses.
+    """Rewrite FDB entries that point to a nexthop, as earlier versions wrote them, to point to a VTEP.
 
-    The kernel cannot convert one form into the other, so each entry is deleted first. In the meantime, its
-    frames follow a flood entry.
+    The kernel cannot convert one form into the other, so each entry is deleted first. Until it is rewritten,
+    an all-zero-MAC (flood) entry sends its frames to the same VTEP.
     """
     ways: dict[FdbKey, list[FdbKey]] = {}
     for key, target in rows.items():
@@ -205,7 +206,7 @@ def _off_nexthops(desired: Kernel, rows: Mapping[FdbKey, FdbTarget]) -> Iterator
 
 
 def _deletions(desired: Kernel, actual: Kernel, doomed: Kernel, loss: _Loss) -> Iterator[Op]:
-    """Delete the objects in ``doomed`` that are not desired. Those on a deleted device need no op."""
+    """Delete the undesired objects in ``doomed``, except those that disappear along with their device."""
     links = [link for name, link in doomed.links.items() if name not in desired.links]
     going = {link.name for link in links}
     leaving = going | {link.name for link in actual.links.values() if link.master in going}
@@ -236,7 +237,7 @@ def _deletions(desired: Kernel, actual: Kernel, doomed: Kernel, loss: _Loss) -> 
 def _nexthop_deletions(
     desired: Kernel, actual: Kernel, doomed: Kernel, deleted: Mapping[FdbKey, None], going: set[str]
 ) -> Iterator[Op]:
-    """Delete earlier versions' nexthops, unless an entry still uses one and would be dropped with it."""
+    """Delete earlier versions' nexthops, unless that would also delete an FDB entry that must stay."""
     if not doomed.nexthops or any(target.nhid is not None for target in desired.fdb.values()):
         return
     left = (key for key, target in actual.fdb.items() if target.nhid is not None and key not in desired.fdb)

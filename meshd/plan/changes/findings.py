@@ -30,7 +30,7 @@ def findings(
     """List the objects that are ``missing`` (absent or different), ``stale`` (unwanted) or ``foreign``.
 
     This consumes ``dump``: desired objects are removed from it, so the remainder is stale. ``refused`` holds
-    the errors of failed ops, by ``Op.named``. ``table`` comes from names.table.
+    the errors of failed ops, by the object's display name. ``table`` is the name of meshd's nftables tables.
     """
     actual, refused = msgspec.structs.replace(dump.ours), refused or {}
     renamed = renames(desired, actual)

@@ -3,8 +3,8 @@
 After FIGHT_REPAIRS_PER_MIN repairs, an object is left alone for a while. A repair does not count if it was
 needed only because the object's device changed or disappeared.
 
-meshd's nftables tables are reported but always restored. Without them, containers are unfiltered and have no
-external access.
+meshd never backs off from repairing its own nftables tables; it only reports the conflict. Without the
+tables, containers are unfiltered and have no external access.
 """
 
 from collections.abc import Sequence
@@ -16,7 +16,7 @@ from meshd.plan.changes.ops import DelElement, Op, PutElement, PutLink, RemakeLi
 from meshd.plan.objects import Kernel
 
 FIGHT_REPAIRS_PER_MIN = 5  # this many repairs of one object suggest that another program is undoing them
-FIGHT_OBJECTS_MAX = 1024  # the most objects counted per comparison, since a flush can hit 100,000 entries
+FIGHT_OBJECTS_MAX = 1024  # the most repairs counted at a time; a flushed FDB can need 100,000
 # Repairs are counted over this period. An object's back-off is forgotten after this long without a repair.
 FIGHT_WINDOW_S = 60.0
 FIGHT_BACKOFF_S = 60.0  # the first pause in repairs; it doubles up to FIGHT_BACKOFF_MAX_S
@@ -55,10 +55,9 @@ class Fights:
                 self._give_in(named, rounds, now)
 
     def held(self, todo: Sequence[Op], found: Kernel, now: float) -> dict[Op, float]:
-        """Return the ops in ``todo`` that must wait, with the remaining seconds for each.
+        """Return the ops in ``todo`` that a back-off postpones, each with the seconds left to wait.
 
-        These are the ops on objects in back-off, and the ops that depend on a device which is missing because
-        of a back-off.
+        If recreating a missing device is postponed, the ops that need that device are postponed too.
         """
         left = {named: fight.until - now for named, fight in self.going.items() if fight.until > now}
         if not left:
@@ -96,7 +95,7 @@ class Fights:
 
 
 def _in_themselves(repairs: Sequence[Op], found: Kernel) -> list[Op]:
-    """Filter out the repairs that are needed only because their device is being repaired."""
+    """Return ``repairs`` without those that only follow from the repair of the object's device."""
     links = [op for op in repairs if isinstance(op, PutLink)]
     touched = {op.key for op in links}
     again = {op.key for op in links if isinstance(op, RemakeLink) or op.key not in found.links}

@@ -1,11 +1,12 @@
-"""Caches the desired kernel state and the believed actual state, so that a change needs no dump.
+"""Caches the desired and the last known kernel state, so that applying a change needs no netlink dump.
 
-The cache decides which ops a change requires, which objects may be deleted immediately, and which ops count
-as repairs. It has no clock or threads and applies nothing: the reconciler reports the outcome of the ops.
+The cache decides which ops a change requires, which objects may be deleted immediately, and which ops are
+repairs (they undo another program's changes). It has no clock or threads and applies nothing: the reconciler
+reports the outcome of the ops.
 
-An object is deleted immediately only if it belonged to a record of this host that this daemon has seen. So a
-restart with empty state deletes nothing. All other unwanted objects are kept until the caller passes
-``deletions=True``.
+An object is deleted immediately only if this daemon saw the local record that it belonged to, and then saw
+that record removed. So a daemon that restarts without its records deletes nothing. All other unwanted objects
+are kept until the caller passes ``deletions=True``.
 """
 
 import itertools
@@ -39,7 +40,7 @@ from meshd.plan.part import (
 from meshd.plan.view import View
 from meshd.state.networks.lan import is_routed
 
-LARGE_ENDPOINTS = 20_000  # a VXLAN device with fewer remote endpoints than this is dumped within 0.2 s
+LARGE_ENDPOINTS = 20_000  # with fewer remote endpoints than this, dumping a VXLAN FDB takes under 0.2 s
 
 
 class KernelCache:
@@ -47,7 +48,7 @@ class KernelCache:
 
     def __init__(self) -> None:
         self.have = Kernel()  # the objects that the kernel is believed to have
-        self.failed: dict[ops.Op, KernelError] = {}  # ops that were refused since the last comparison
+        self.failed: dict[ops.Op, KernelError] = {}  # ops refused or postponed since the last ``compare``
         # Local endpoints whose device is missing, and since when (monotonic seconds).
         self.vanished: dict[EndpointId, float] = {}
         # Endpoints in ``vanished`` whose macvlan or ipvlan parent interface is gone, with an explanation.
@@ -112,18 +113,18 @@ class KernelCache:
         return todo, repairs
 
     def unrecorded(self) -> list[str]:
-        """Return the container devices for which this daemon has never seen a record."""
+        """Return the names of containers' devices that exist, but whose endpoint this daemon never knew."""
         links = self._unwanted.links.items()
         return [name for name, link in links if objects.made_by_attach(link) and name not in self._gone.links]
 
     def _share_rows(self, whole: Kernel) -> None:
-        """Share the dicts of entries between ``have`` and the desired state if they are equal.
+        """Make ``have`` reuse the desired state's dicts of FDB and neighbour entries where they are equal.
 
         This saves 30 MB at 100,000 endpoints. Call it only if no pending op concerns an FDB or neighbour
         entry.
         """
         have, read = self.have, Kernel()
-        # Compare the sizes too: a desired entry on a missing port is absent without causing an op.
+        # Having no pending ops does not prove equality: an entry whose port is missing gets no op.
         if not self._unwanted.fdb and len(have.fdb) == len(whole.fdb):
             read.fdb, have.fdb = have.fdb, whole.fdb
         if not self._unwanted.neigh:
@@ -133,8 +134,8 @@ class KernelCache:
     def touched(self, rows: Mapping[RowKey, EntryEvent], now: float) -> tuple[list[ops.Op], bool]:
         """Process events about FDB and neighbour entries that another program has changed.
 
-        Returns the ops that repair the entries, and whether those ops are enough. If not, a full comparison
-        is needed. Pass the ops that were applied to ``repaired``.
+        Returns the ops that repair the entries, and a flag. If the flag is false, the ops are not enough and
+        the caller must also run ``compare``. After applying the ops, pass them to ``repaired``.
         """
         todo: dict[ops.Op, None] = {}
         clear = True
@@ -145,7 +146,7 @@ class KernelCache:
                 if have is not None:
                     self.done([rowevents.delete_of(key)], ())
             elif op is None:
-                # An unwanted entry needs no action if another program created it (``says`` is None).
+                # meshd does not want this entry. Ignore it if it is another program's (``says`` is None).
                 clear = clear and told.says is None
             elif told.says == op.value:
                 self.done([op], ())
@@ -162,7 +163,7 @@ class KernelCache:
         self.fights.note(repairs, self.have, now)
 
     def _as_ours(self, key: RowKey, told: EntryEvent) -> tuple[RowKey, EntryEvent]:
-        """Treat an event that moves an endpoint's MAC to another port as a change of meshd's entry."""
+        """If an endpoint's MAC moved to another bridge port, apply the event to the displaced FDB entry."""
         moved = None if told.gone else rowevents.moved_from(self._want.values(), key, told.bridge)
         return (key, told) if moved is None else (moved, EntryEvent(bridge=told.bridge))
 
@@ -174,9 +175,9 @@ class KernelCache:
         *,
         deletions: bool,
     ) -> list[ops.Op]:
-        """Return the ops that changed records require, except ops refused since the last comparison.
+        """Return the ops needed after records have changed. Ops that already failed are not repeated.
 
-        Anything in ``networks`` may have changed. ``endpoints`` holds the changed endpoints, by network.
+        The ``networks`` are recomputed completely. ``endpoints`` holds the changed endpoints, by network.
 
         If only remote endpoints changed, only their FDB and neighbour entries are compared. ``view`` may then
         hold just those endpoints (View.narrow), and the firewall is not examined.
@@ -215,7 +216,7 @@ class KernelCache:
         return [op for op in todo if op not in self.failed] if self.failed else todo
 
     def _firewall(self, view: View, wanted: Kernel, actual: Kernel) -> None:
-        """Add the firewall's text and its network-independent elements to ``wanted`` and ``actual``.
+        """Add the nftables rules, and the set elements for member hosts, to ``wanted`` and ``actual``.
 
         If the tables must be recreated, all elements are added.
         """
@@ -251,7 +252,7 @@ class KernelCache:
                 else:
                     self.failed[op] = error
                     if isinstance(op, ops.PutLink) and objects.made_by_attach(op.link):
-                        # The device was assumed to exist, but may not.
+                        # ``_presume`` put this device into the cache unchecked, and it may not exist.
                         self.have.links.pop(op.link.name, None)
         self._deleted(gone)
 
@@ -297,7 +298,7 @@ class KernelCache:
             kernels.drop_devices(self._unwanted, gone)
             self._of_port = _by_port(self.have)
             return
-        # Only the host's own devices (``hosts``) have addresses and routes in this namespace to remove.
+        # Containers' veths have no addresses or routes on the host; only --host-access devices do.
         hosts = {link.name for link in links if not objects.made_by_attach(link)}
         entries = [key for name in gone for key in self._of_port.pop(name, ())]
         for kernel in (self.have, self._unwanted):
@@ -314,9 +315,10 @@ class KernelCache:
         return set(self._want)
 
     def large_vxlans(self) -> set[str]:
-        """Return the large VXLAN devices on which meshd has written only remote endpoints' FDB entries.
+        """Return the VXLAN devices whose FDB is so large that looking up each MAC is faster than a dump.
 
-        Each of those FDB entries has a matching entry in the bridge's FDB.
+        A device qualifies only if all its entries belong to remote endpoints. Each of its MACs is then in the
+        bridge's FDB too.
         """
         if self.failed or self._unwanted.fdb:
             return set()
@@ -328,8 +330,8 @@ class KernelCache:
     ) -> dict[str, list[objects.Finding]]:
         """Compare a fresh dump with the desired state, for ``meshctl diff`` (findings.py).
 
-        ``parts`` is the result of desired_parts(view), and is consumed. The cached state is not used for the
-        comparison, because it may be wrong.
+        ``parts`` is the result of desired_parts(view), and its entries are emptied. The cached state is not
+        used for the comparison, because it may be wrong.
         """
         for part in parts.values():
             if part.unknown:
@@ -425,7 +427,7 @@ class KernelCache:
         """Recompute the objects of local endpoints that were added, changed or removed (None).
 
         The network's own devices are also recomputed if they depend on these endpoints. Returns False if the
-        change may affect more than that.
+        whole network must be recomputed instead.
         """
         removed = {id_ for id_, endpoint in endpoints.items() if endpoint is None}
         if self.have.firewall != self._text or part.local.keys() <= removed:
@@ -460,9 +462,10 @@ class KernelCache:
         return True
 
     def _attached(self, network_id: NetworkId, id_: EndpointId, attachment: Attachment) -> bool:
-        """Assume that a local endpoint's device exists, and allow its network's failed ops to be retried.
+        """Note that a local endpoint was attached, so that its device no longer counts as missing.
 
-        Returns whether the network had any failed ops to retry.
+        Failed ops on that device, its network's devices or the firewall may now be retried. Returns whether
+        there were any.
         """
         self.vanished.pop(id_, None)
         self.orphans.pop(id_, None)
@@ -493,7 +496,7 @@ class KernelCache:
         self._presume(view, part.kernel)
 
     def _presume(self, view: View, share: Kernel) -> None:
-        """Assume that local endpoints' devices exist, since an attach creates them before the record."""
+        """Cache local endpoints' devices as existing: an attach creates the device before its record."""
         missing = {view.attachments[id_].host_if for id_ in self.vanished if id_ in view.attachments}
         for name, link in share.links.items():
             presumed = objects.made_by_attach(link) and name not in self.have.links and name not in missing
@@ -502,7 +505,7 @@ class KernelCache:
                 self.have.links[name] = unset if link.kind == "veth" else link
 
     def _replace(self, view: View, network_id: NetworkId, part: Part, found: Kernel) -> None:
-        """Replace a network's part, and note which objects may now be deleted immediately."""
+        """Replace a network's desired state, and note which old objects may be deleted immediately."""
         if part.unknown:
             _leave(part, found, view.cluster)
         before = self._want.pop(network_id, Part(network_id))
@@ -526,15 +529,15 @@ class KernelCache:
 
 
 def _is_here(part: Part) -> bool:
-    """Return whether a network has devices on this host, or reports of why it could not be programmed."""
+    """Return whether a network has anything to track on this host: devices, or problems to report."""
     return bool(part.kernel.links or part.omitted)
 
 
 def _leave(part: Part, found: Kernel, mark: str) -> None:
-    """Make ``part`` preserve the existing kernel objects of a network about which too little is known.
+    """Make a network's existing kernel objects its desired state, because a record that it needs is missing.
 
-    If the network's firewall elements were lost with the tables, its endpoints' elements are restored and the
-    network is isolated like an internal one.
+    If the nftables tables were deleted, and the network's set elements with them, its endpoints' elements are
+    restored and the network is isolated like an internal one.
     """
     guards, part.kernel = part.kernel.elements, kernels.of_network(found, mark, part.id)
     guards |= firewall.closed_elements(part.kernel.links.values())
@@ -544,7 +547,7 @@ def _leave(part: Part, found: Kernel, mark: str) -> None:
 
 
 def _adapts(op: ops.Op, before: Kernel) -> bool:
-    """Return whether an op adapts to a change in another firewall, and so does not count as a repair."""
+    """Return whether an op only follows a change in another firewall's policy, and so is not a repair."""
     return isinstance(op, ops.DelForwardAccepts) or (
         isinstance(op, ops.PutForwardAccepts)
         and not (op.key in before.forward_chains and before.forward_chains[op.key].accepts)
@@ -571,7 +574,7 @@ def _by_port(kernel: Kernel) -> dict[str, set[objects.FdbKey]]:
 
 
 def _locally_gone(before: Kernel, after: Kernel) -> Kernel:
-    """Return the objects that ``after`` no longer has and that depended only on this host's own records.
+    """Return the objects that are in ``before`` but not in ``after`` because a local record was removed.
 
     If the network has left this host, that is all of ``before``. Otherwise it is the devices, entries, routes
     and elements of local endpoints.

@@ -39,7 +39,7 @@ def join(into: Kernel, more: Kernel) -> None:
 
 
 def overlap(kernel: Kernel, chosen: Kernel) -> Kernel:
-    """Return the objects of ``kernel`` whose keys are in ``chosen``. This includes the firewall's text."""
+    """Return the objects of ``kernel`` that ``chosen`` has too. The firewall's text counts as an object."""
     tables = zip(_tables(kernel), _tables(chosen), strict=True)
     return _kernel(
         ({key: table[key] for key in keys if key in table} if table else {} for table, keys in tables),
@@ -81,7 +81,7 @@ def size(kernel: Kernel) -> int:
 
 
 def of_network(kernel: Kernel, mark: str, network_id: NetworkId) -> Kernel:
-    """Return a network's devices, the objects on them, and the elements for its ports' addresses."""
+    """Return a network's devices, the objects on them, and the set elements for its endpoints."""
     mine = (link for link in kernel.links.values() if names.alias_network(link.alias, mark) == network_id)
     found = Kernel(links={link.name: link for link in mine})
     for kind in (*kinds.ON_DEVICES, kinds.ELEMENT):

@@ -94,9 +94,9 @@ WHY_LEGACY = (
 
 
 def opened_by_hand(value: ForwardChain) -> str:
-    """Return the commands that open an iptables-legacy chain, which meshd reads but does not write.
+    """Return the commands that make an iptables-legacy chain accept containers' packets.
 
-    Returns "" for other chains.
+    The operator has to run them, because meshd does not write such chains. Returns "" for other chains.
     """
     if not value.family.endswith("-legacy"):
         return ""
@@ -105,11 +105,11 @@ def opened_by_hand(value: ForwardChain) -> str:
 
 
 def in_table(named: Named, table: str) -> Named:
-    """Substitute the actual table name into ``named``. Stored names always use the default table name."""
+    """Replace the default nftables table name in an object's display name with ``table``."""
     word, what = named
     return word, what.replace(f" {MARK}", f" {table}") if word == NFT else what
 
 
 def text(named: Named, table: str = MARK) -> str:
-    """Format a name as one phrase: ``fdb 02:.. dev mv01234567 self``. For ``table``, see names.table."""
+    """Format an object's display name as one string, such as ``fdb 02:.. dev mv01234567 self``."""
     return " ".join(in_table(named, table))

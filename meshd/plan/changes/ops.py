@@ -1,6 +1,6 @@
 """Operations on the kernel, as values. plan/changes/diff.py orders them, and kernel/apply.py applies them.
 
-Every Put creates or replaces its object (NLM_F_CREATE|NLM_F_REPLACE), so it is idempotent (moby #53663).
+Every Put creates its object or replaces an existing one, so repeating it does no harm.
 """
 
 from collections.abc import Iterable, Iterator
@@ -78,7 +78,7 @@ class PutLink(Put, frozen=True, gc=False):
 
 
 class RemakeLink(PutLink, frozen=True, gc=False):
-    """Delete and recreate the device, because a field differs that the kernel cannot change (``why``)."""
+    """Delete and recreate the device. ``why`` describes the settings that cannot be changed in place."""
 
     why: str
 
@@ -147,7 +147,7 @@ class PutFdb(Put, frozen=True, gc=False):
 
 
 class MoveFdb(PutFdb, frozen=True, gc=False):
-    """Point one of meshd's FDB entries to another VTEP. Unlike PutFdb, this skips the ownership check."""
+    """Point an FDB entry to another VTEP. The entry is known to be meshd's, so it is overwritten unread."""
 
 
 class DelFdb(Delete, frozen=True, gc=False):
@@ -176,15 +176,14 @@ class PutRows(Op, frozen=True, gc=False):
     """Many PutFdb and PutNeigh ops in one.
 
     Creating an op for each of 300,000 entries would take as long as the kernel needs to write them. This op
-    has no name and never fails as a whole. Failures are reported for the individual ops that ``singly``
-    yields.
+    never fails as a whole: an entry that fails is reported as its own PutFdb or PutNeigh.
     """
 
     fdb: dict[FdbKey, FdbTarget]
     neigh: dict[NeighKey, bytes]
 
     def columns(self) -> Iterator[tuple[type[PutFdb | PutNeigh], list[Any], list[Any]]]:
-        """Yield (op type, keys, values) for the FDB entries, ``self`` ones first, then for the neighbours."""
+        """Yield (op type, keys, values) for the FDB entries (VXLAN's first), then the neighbour entries."""
         own = [key.where == "self" for key in self.fdb]
         bridges = [*map(not_, own)]
         keys = [*compress(self.fdb, own), *compress(self.fdb, bridges)]
@@ -203,7 +202,7 @@ def singly(todo: Iterable[Op]) -> Iterator[Op]:
 
 
 class SetFirewall(Op, frozen=True, gc=False):
-    """Replace meshd's tables with this text and these elements in one transaction. "" deletes them."""
+    """Replace meshd's nftables tables in one transaction. An empty ``text`` deletes the tables."""
 
     kind = kinds.TABLES
     text: str
@@ -236,7 +235,7 @@ class PutForwardAccepts(Put, frozen=True, gc=False):
 
     @property
     def value(self) -> ForwardState:
-        """Return the chain's resulting state. Only chains that drop meshd's packets get accept rules."""
+        """Return the chain's state after the op. It is ``shut``, or it would not need accept rules."""
         return ForwardState(shut=True, accepts=FORWARD_ACCEPTS)
 
 

@@ -49,7 +49,7 @@ def moved_from(parts: Iterable[Part], key: RowKey, bridge: str) -> FdbKey | None
 
 
 def put_right(op: PutFdb | PutNeigh, told: EntryEvent) -> list[PutFdb | DelFdb | PutNeigh]:
-    """Return the ops that take an entry from its reported state to the state in ``op``."""
+    """Return the ops that repair an entry. ``told`` is its current state, and ``op`` writes the right one."""
     if isinstance(op, PutFdb) and op.key.where == "master" and not (op.value.local or told.gone):
         return recreated(op)
     return [op]
@@ -59,8 +59,8 @@ def recreated(op: PutFdb) -> list[PutFdb | DelFdb | PutNeigh]:
     """Return the ops that recreate a bridge's FDB entry from scratch.
 
     The first op writes a static entry, which moves the MAC to this port so that the second op can delete it.
-    Simply overwriting a static entry would leave it without meshd's mark (extern_learn) on kernels from
-    before September 2024.
+    The third op writes the desired entry. Simply overwriting a static entry would leave it without the flag
+    extern_learn, by which meshd recognises its entries, on kernels from before September 2024.
     """
     return [PutFdb(op.key, FdbTarget(local=True)), DelFdb(op.key), op]
 

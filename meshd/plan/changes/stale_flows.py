@@ -55,8 +55,8 @@ def doubt(
 ) -> FlowChanges:
     """Return the FlowChanges caused by adding the elements ``puts`` and deleting the elements ``gone``.
 
-    ``have`` holds all current elements. Virtual addresses never count as released, because any endpoint may
-    have them.
+    ``have`` holds all current elements. A virtual address (``--opt vip=``) never counts as released, because
+    another endpoint may be using it.
     """
     published = [
         Published(None if of.set in EVERYWHERE else key_fields(of)[0], *_ports(of), *_leads(of, value))

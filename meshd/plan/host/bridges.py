@@ -1,4 +1,4 @@
-"""LAN bridges, which operators create: the device, valid names, and which interfaces can be ports."""
+"""Describes the LAN bridges that operators create, and validates their names and ports."""
 
 from collections.abc import Iterator, Sequence
 
@@ -40,7 +40,7 @@ class DeviceConfiguration(msgspec.Struct, frozen=True):
     """The host's configuration of an interface, such as its addresses and routes."""
 
     packed: bytes = b""  # in the format of kernel/devices/configuration.py
-    count: int = 0  # the number of items in ``packed``, except those that every interface has
+    count: int = 0  # how many addresses, routes etc. ``packed`` has, besides those that every interface has
     fits: bool = True  # the configuration can be moved to another interface in one netlink batch
     leased: tuple[str, ...] = ()  # the IPv4 addresses with a limited lifetime, such as DHCP leases
     advertised: bool = False  # some route or address came from a router advertisement
@@ -52,11 +52,11 @@ class Move(msgspec.Struct, frozen=True):
     card: str
     bridge: str
     mac: bytes  # the bridge's MAC after the move
-    index: int = 0  # the NIC's ifindex when it joined
-    configuration: bytes = b""  # the NIC's configuration before it joined
-    before: bytes = b""  # the bridge's configuration before the NIC joined
-    others: bytes = b""  # the configuration that other ports brought to the bridge
-    elapsed_s: int = 0  # seconds since the NIC joined
+    index: int = 0  # the NIC's ifindex when it was added to the bridge
+    configuration: bytes = b""  # the NIC's addresses and routes before it was added to the bridge
+    before: bytes = b""  # the bridge's addresses and routes before the NIC was added
+    others: bytes = b""  # the addresses and routes that were moved to the bridge from its other ports
+    elapsed_s: int = 0  # seconds since the NIC was added to the bridge
     restore: bool = False  # also restore the items of ``configuration`` that have since been lost
 
 

@@ -1,4 +1,4 @@
-"""Warns if IP forwarding is off although a network needs it, or if it removes the IPv6 default route.
+"""Warns if a network needs IP forwarding but it is off, or if IPv6 forwarding costs the default route.
 
 The daemon cannot fix either problem: it sees /proc/sys read-only, and netlink cannot set accept_ra.
 
@@ -50,7 +50,7 @@ def advice(seen: Forwarding, v4_networks: Iterable[str], v6_networks: Iterable[s
         ("IPv6", seen.v6, "net/ipv6/conf/all/forwarding=1", v6_networks),
     ):
         if not on and (names := sorted(networks)):
-            # Set accept_ra first, so that no default route is lost.
+            # The command sets accept_ra first, or enabling forwarding would delete the default route.
             first = [_always(device) for device in seen.devices if family == "IPv6" and _learns(device)]
             more = f" and {len(names) - 1} more networks" if len(names) > 1 else ""
             summary = (
@@ -76,5 +76,5 @@ def _learns(device: Device) -> bool:
 
 
 def _always(device: Device) -> str:
-    """Return the sysctl that sets accept_ra to 2. It uses slashes, because interface names may have dots."""
+    """Return the sysctl setting accept_ra=2, written with slashes because interface names may have dots."""
     return f"net/ipv6/conf/{device.name}/accept_ra=2"

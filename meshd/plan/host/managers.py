@@ -32,8 +32,8 @@ class Owner(msgspec.Struct, frozen=True):
     file: str = ""  # the file or connection that configures the interface, if known
     dhcp: bool = False  # the interface's address is a DHCP lease
     metric: int = NM_METRIC  # NetworkManager's metric for the interface's routes
-    # True if the manager only observes an interface that another program configured. It still starts DHCP
-    # once the interface loses that configuration or leaves a bridge.
+    # True if the manager only observes an interface that another program configured. The manager still starts
+    # DHCP if the interface loses its addresses or leaves a bridge.
     watches: bool = False
 
 
@@ -160,14 +160,14 @@ def have_it_make(owner: Owner, bridge: str, card: str, mac: str) -> list[str]:
 
 
 def _nmcli_port(bridge: str, card: str) -> tuple[str, str]:
-    """Return the commands that define a NetworkManager connection for a bridge port, and that start it."""
+    """Return two nmcli commands: one defines the connection for a bridge port, and the other starts it."""
     name = quote(f"{bridge}-{card}")
     add = f"nmcli connection add type ethernet con-name {name} ifname {quote(card)} master {quote(bridge)}"
     return add, f"nmcli connection up {name}"
 
 
 def _networkd_port(place: str, bridge: str, card: str) -> list[str]:
-    """Return the commands that make networkd add a port to a bridge. ``place`` starts the file's path."""
+    """Return the commands that make networkd add a port to a bridge. ``place`` is the file's path prefix."""
     text = f"[Match]\nName={card}\n\n[Network]\nBridge={bridge}\n"
     return [_write(f"{place}{bridge}-{card}.network", text), "networkctl reload"]
 
@@ -182,7 +182,7 @@ def _write(file: str, text: str) -> str:
 
 
 def _before(file: str, *names: str) -> str:
-    """Return a path prefix that makes ``names`` sort before ``file``. networkd uses the first match."""
+    """Return a path prefix that sorts the files ``names`` before ``file``, so that networkd prefers them."""
     other = file.rpartition("/")[2]
     first = next((digits for digits in ("10-", "00-") if all(digits + name < other for name in names)), "0-")
     return f"/etc/systemd/network/{first}"

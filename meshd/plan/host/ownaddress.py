@@ -32,7 +32,7 @@ class Held(NamedTuple):
     ip: bytes
     prefix: int
     card: str  # the name of its interface
-    here: bool = False  # the address is on the interface that was configured or used before
+    here: bool = False  # the address is on the interface that gossip.bind names, or that meshd last used
     lasting: bool = True  # the address is neither temporary nor deprecated
     outward: bool = True  # the address's interface leads to other hosts
 
@@ -98,8 +98,8 @@ def choose(wanted: AddressCriteria, held: Sequence[Held], source: Source) -> byt
 def beside(address: bytes, held: Iterable[Held], peers: Iterable[bytes]) -> tuple[bytes, Held] | None:
     """Find a peer that is not on the subnet of ``address``, but on that of another local interface.
 
-    Returns the peer and this host's address on that subnet, or None. Traffic with such a peer uses both
-    interfaces' networks.
+    Returns the peer and this host's address on that subnet, or None. Packets to such a peer leave through the
+    other interface, while the peer's packets are sent to ``address``.
     """
     own = [each.network for each in held if each.ip == address]
     card = next((each.card for each in held if each.ip == address), "")
@@ -114,10 +114,10 @@ def beside(address: bytes, held: Iterable[Held], peers: Iterable[bytes]) -> tupl
 
 
 def _by_default_route(wanted: AddressCriteria, held: Sequence[Held]) -> bytes:
-    """Return the correct address if an earlier version chose the wrong one, and otherwise b"".
+    """Return the address to switch to if an earlier version of meshd chose the wrong one, or else b"".
 
     Earlier versions used the default route's address even if the host had joined through another interface.
-    Later versions record the interface.
+    Later versions also store the interface (``wanted.card``), so their choice is left alone.
     """
     if wanted.bind or wanted.card:
         return b""

@@ -117,7 +117,7 @@ def check(asked: ParentRequest) -> None:
 
 
 def mode_conflict(parent: str, mode: str, found: Upper | None) -> tuple[str, str] | None:
-    """Return an error and a hint if a new ipvlan in ``mode`` could switch ``found`` to another mode."""
+    """Return an error and a hint if a new ipvlan could change the mode of the existing ipvlan ``found``."""
     if found is None or found.mode == mode:
         return None
     if not found.mode:

@@ -25,7 +25,7 @@ def trust_bridges(*, outranked: bool = False) -> str:
 def accept_queries(chain: ForwardChain, family: str, neighbours: Collection[str]) -> str:
     """Return the command that makes an input chain accept containers' DNS queries of one family (ip or ip6).
 
-    ``neighbours`` names the chains in the same table, which show which program manages it.
+    ``neighbours`` names the chains in the same table. Their names reveal whether ufw manages the table.
     """
     if chain.table == FIREWALLD:
         return trust_bridges()

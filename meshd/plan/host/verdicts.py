@@ -1,7 +1,7 @@
 """Predicts how another program's nftables chain treats a packet, from its rules in nft's JSON form.
 
 Jumps, gotos and verdict maps are followed. A rule with a condition that cannot be decided (a named set, a
-rate limit, an iptables extension, a field that the packet leaves open) is taken not to match.
+rate limit, an iptables extension, a field that the given packet does not specify) is taken not to match.
 """
 
 import functools

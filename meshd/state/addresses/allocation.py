@@ -1,4 +1,4 @@
-"""Chooses the index for an endpoint, or the hosts to ask if this host has no free one.
+"""Chooses an endpoint's address (as an index), or the hosts to ask if this host has no free address.
 
 This module knows grants and usage. It does not know how a block is requested or which hosts are alive; the
 caller passes in the hosts that it has tried.
@@ -69,7 +69,7 @@ class FreeSpace(msgspec.Struct, frozen=True):
 
     owner: HostId
     free: int  # the number of free indices
-    givable: int  # free indices whose block can be granted again (at most GRANT_DEPTH_MAX transfers in a row)
+    givable: int  # free indices in blocks that have been transferred fewer than GRANT_DEPTH_MAX times
 
 
 class BlockView(msgspec.Struct, frozen=True):
@@ -93,23 +93,23 @@ def choose(
     tried: Collection[HostId] = (),
     name_of: Callable[[HostId], str] = short_id,
 ) -> int:
-    """Choose an index from this host's own space, without changing any state.
+    """Choose an index from the blocks that this host owns, without changing any state.
 
-    With ``want``, only that index is considered. It is accepted even if it is cooling down after a release,
-    or if one of the endpoints in ``mine`` has it. Otherwise the index comes from the automatic range, in this
-    order of preference:
+    With ``want``, only that index is considered. It is accepted even if it was released less than COOLDOWN_S
+    ago, or if an endpoint in ``mine`` has it. Without ``want``, the index comes from the range for automatic
+    allocation (``--ip-range``), in this order of preference:
 
     1. the lowest index that was never used;
     2. the index that has been free the longest, if that is at least COOLDOWN_S;
-    3. if no owner is left to ask, the oldest index that is still cooling down;
-    4. an index in a block provisionally taken over from a forgotten host, which may still be using it.
+    3. if no owner is left to ask, the index that has been free the longest, however briefly;
+    4. an index in a block inherited from a forgotten host, whose containers may still be using it.
 
-    ``tried`` holds the owners that cannot be asked or granted nothing. If it includes ``me``, the caller has
-    already waited for confirmers without success.
+    ``tried`` holds the hosts not to ask, because they are down or have already refused. If it includes
+    ``me``, blocks whose grant is not confirmed yet (confirm.py) are skipped instead of waited for.
 
-    Raises NeedBlock if another owner should be asked, Unconfirmed if this host's space still awaits its
-    confirmers, and Unavailable, naming the hosts with free addresses, if none can be obtained. Raises
-    Conflict if ``want`` is in use, and BadRequest if it is reserved.
+    Raises NeedBlock if another host should be asked for a block, Unconfirmed if the caller should wait for a
+    grant's confirmation, and Unavailable if no address can be obtained. Raises Conflict if ``want`` is in
+    use, and BadRequest if it is reserved.
     """
     use = usage.of(space.network)
     if want is not None:
@@ -230,7 +230,7 @@ def _least_recently_released(space: IndexSpace, owned: list[Block], use: Network
 
 
 def _back(name: str) -> str:
-    """Return the end of a hint: bring the host back, or forget it."""
+    """Return the text that follows "bring" in a hint about an unreachable host."""
     return f"{name} back; if it is off for good: {shell.forget(name)}"
 
 
@@ -270,7 +270,8 @@ def holdings(space: IndexSpace, book: GrantBook, usage: Usage) -> list[FreeSpace
 
 def _free(space: IndexSpace, used: Sequence[int], start: int, end: int) -> int:
     """Count usable indices of a range that no endpoint has."""
-    # The difference can be negative: a requested address that ends in .0 counts as used but not as usable.
+    # An address that ends in .0 is not ``usable``, but can be in use on request. So the result could be
+    # negative.
     return max(0, space.usable(start, end) - count(used, start, end))
 
 
@@ -291,7 +292,7 @@ def low_water(space: IndexSpace, book: GrantBook, usage: Usage, me: HostId, now:
 
 
 def blocks_view(space: IndexSpace, book: GrantBook, usage: Usage) -> list[BlockView]:
-    """List a space as aligned prefixes in ascending order, each with its owner and free addresses.
+    """List a space's blocks as CIDR prefixes in ascending order, each with its owner and free count.
 
     The list omits the indices of services, and those whose IPv4 and IPv6 addresses are owned separately
     (state/addresses/singles.py).

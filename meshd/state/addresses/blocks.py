@@ -1,9 +1,9 @@
 """Creates grants: the initial distribution of a network's addresses, and later transfers between hosts.
 
-A host may call these functions only for space that it owns. This module must not depend on endpoints, time or
-how grants are sent.
+A host may call these functions only for addresses that it owns. This module must not depend on endpoints,
+time or how grants are sent.
 
-To guarantee that no address is granted twice, the caller must add new grants to its own book *before* it
+To guarantee that no address is granted twice, the caller must add new grants to its GrantBook *before* it
 awaits anything, then write them to the journal, and only then send them.
 """
 
@@ -36,9 +36,9 @@ class _Choice(msgspec.Struct, frozen=True):
     def merit(self) -> tuple[int, int, int, int]:
         """The sort key; higher is better.
 
-        In order, it prefers a large block; a short chain of grants, so that the recipient can grant it
-        onwards; a small gap, so that the donor keeps its largest one; and a high start, because owners
-        allocate from the bottom.
+        The criteria, most important first: (1) A large block. (2) Few earlier transfers, so that the
+        recipient may pass the block on. (3) A short free run, so that this host keeps its longest. (4) A high
+        start, because hosts allocate from the bottom.
         """
         return self.size, -self.leaf.depth, -self.gap, self.start
 
@@ -53,13 +53,13 @@ def genesis(network_id: NetworkId, size: int, creator: HostId, live_hosts: Seque
 
 
 def deal(genesis_item: Item, space: IndexSpace, hosts: Sequence[HostId]) -> list[Item]:
-    """Grant DEAL_SHARE of a new network's automatic range to the other live hosts.
+    """Distribute a share (DEAL_SHARE) of a new network's addresses among the other live hosts.
 
     Then no host's first attach has to wait for a block, and less space is unavailable if the creator fails.
 
-    The blocks are aligned, equal in size, and taken from the top of the range. Each host gets at most one,
-    and blocks without a usable index are skipped. The creator keeps the rest. Returns [] if there is less
-    than one index per host.
+    The blocks are aligned, equal in size, and taken from the top of the range for automatic allocation. Each
+    host gets at most one, and blocks without a usable index are skipped. The creator keeps the rest. Returns
+    [] if there is less than one index per host.
     """
     grant = genesis_item.body
     if not isinstance(grant, Grant):
@@ -101,20 +101,22 @@ def transfer(
     live: int,
     alive: Collection[HostId] = (),
 ) -> list[Item]:
-    """Grant part of this host's space to ``to``.
+    """Grant some of this host's addresses to the host ``to``.
 
-    With ``exact``, the grant covers exactly ``[exact, exact + max(1, size))``. Otherwise it is a block of
-    ``block_size`` from the automatic range, limited to ``size`` (0: no limit) and to half of this host's free
-    space. Indices in ``busy``, which are in use or cooling down, are never granted. ``live`` is the number of
-    live hosts, and ``alive`` holds those known to be alive.
+    With ``exact``, the grant covers exactly ``[exact, exact + max(1, size))``. Otherwise it is a block from
+    the range for automatic allocation. Its size is ``block_size``, but at most ``size`` (0: no limit) and
+    half of this host's free addresses. Indices in ``busy``, which are in use or were just released, are never
+    granted. ``live`` is the number of live hosts, and ``alive`` holds those known to be alive.
 
-    Blocks that were provisionally taken over, or already transferred GRANT_DEPTH_MAX times, are used only if
-    this host has no others. A single address that would exceed that limit is instead returned to a live
-    earlier owner, which ``to`` then asks. If ``to`` does not appear to use an earlier grant, the reply was
-    presumably lost, and the same grant is returned again.
+    Blocks inherited from a forgotten host, or already transferred GRANT_DEPTH_MAX times, are used only if
+    this host has no others. If ``exact`` asks for one address that has reached that limit, it is granted back
+    to a live earlier owner, and ``to`` must ask that owner next.
 
-    Raises Unavailable, or Unconfirmed if the space still awaits its confirmers. Nothing is changed in either
-    case.
+    If an earlier grant to ``to`` is completely unused, the reply was presumably lost, so that grant is
+    returned again.
+
+    Raises Unavailable, or Unconfirmed if this host's own grant is not confirmed yet (confirm.py). Nothing is
+    changed in either case.
     """
     if exact is not None:
         return [_exactly(book, space, me, to, exact, exact + max(1, size), busy, alive)]
@@ -172,7 +174,7 @@ def _exactly(
     busy: Collection[int],
     alive: Collection[HostId],
 ) -> Item:
-    """Grant exactly ``[start, end)`` to ``to``, or to an earlier owner if it was transferred too often."""
+    """Grant exactly ``[start, end)``. An address at the transfer limit goes to an earlier owner instead."""
     what = space.text(start) if end - start == 1 else f"{space.text(start)} to {space.text(end - 1)}"
     for grant in _repeatable(book, space, me, to):
         if (grant.start, grant.start + grant.size) == (start, end):

@@ -1,9 +1,11 @@
 """Tracks the confirmation of grants, which is needed only while some member runs an earlier version.
 
-An earlier version takes over a forgotten host's blocks without asking all members (node/takeover.py), and
-grants addresses straight after a restore (node/freshness.py). It relies on a grant's *confirmers* instead:
-the hosts that could inherit the block must have the grant on disk before the new owner uses it. A confirmer
-that has seen another grant for the same space does not answer.
+A block could get two owners if it is granted again by a host that does not know of the first grant: the heir
+of a forgotten host, or a host restored from a backup. This version prevents that by comparing state with
+other members first (node/takeover.py, node/freshness.py). Earlier versions do not.
+
+They rely on *confirmers*, the hosts that could inherit the block. The new owner uses a block only after all
+confirmers have the grant on disk. A confirmer that has seen a conflicting grant does not answer.
 
 This module does not send the requests itself.
 """
@@ -20,7 +22,11 @@ from meshd.swim.members import Member
 
 
 def excused(members: Collection[Member], gone: Collection[HostId]) -> set[HostId]:
-    """Return the hosts that need not confirm grants: all if no member is outdated, else those ``gone``."""
+    """Return the hosts whose confirmation is not needed.
+
+    While any member runs an earlier version, these are only the hosts in ``gone``. Otherwise they are all
+    hosts.
+    """
     if capabilities.lacking("grants", members, gone):
         return {*gone}
     return {*gone, *(member.id for member in members)}
@@ -61,7 +67,7 @@ class Confirming:
             self._heard.setdefault(key, set())
 
     def follow(self, key: GrantId) -> None:
-        """Start tracking a grant that this host needs but does not own: an index's split (singles.py)."""
+        """Like ``watch``, for a grant that splits an index (singles.py) and so belongs to no host."""
         if self._book.grant(key) is not None and not self._book.valid(key):
             self._heard.setdefault(key, set())
 
@@ -72,7 +78,7 @@ class Confirming:
                 self._heard[key].add(confirmer)
 
     def missing(self, key: GrantId, excused: Collection[HostId]) -> set[HostId]:
-        """Return the hosts that have yet to confirm a grant. Hosts in ``excused`` need not."""
+        """Return the hosts that have yet to confirm a grant, except those in ``excused``."""
         return {*self._book.confirmers(key)} - self._heard.get(key, set()) - {*excused, self._me}
 
     def take_confirmed(self, excused: Collection[HostId]) -> list[GrantId]:

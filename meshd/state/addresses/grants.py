@@ -3,13 +3,14 @@
 Grants are immutable, identified by their hash and merged by union, so all hosts with the same set reach the
 same result. A host that has failed still owns its space.
 
-To find the owner of an index, start at the network's first (genesis) grant. While exactly one child of the
-current grant covers the index, move to that child. If no child covers it, the grant's owner owns the index.
-If two or more do, the donor granted it twice because its state was rolled back or cloned, and the index is
-quarantined: no host may allocate it.
+Grants form a tree: a child passes on part of its parent's block. To find the owner of an index, start at the
+network's first (genesis) grant. While exactly one child of the current grant covers the index, move to that
+child. If no child covers it, the grant's owner owns the index. If two or more do, the granting host gave the
+index away twice because its state was rolled back or cloned, and the index is quarantined: no host may
+allocate it.
 
-A grant that opens (adds) a subnet starts a separate space (state/networks/added_subnets.py). If two such
-grants have overlapping subnets, both spaces are quarantined completely.
+A grant that adds a subnet is the root of a separate range of indices (state/networks/added_subnets.py). If
+two such grants have overlapping subnets, both ranges are quarantined completely.
 """
 
 import bisect
@@ -91,16 +92,17 @@ class _AddressSpace:
     def __init__(self) -> None:
         self.spans = SpanMap(NO_PARENT)
         self.by_owner: dict[HostId, list[GrantId]] = {}
-        self.chain: dict[GrantId, tuple[HostId, ...]] = {}  # each grant's owners, from the creator down
+        # Grant -> its block's owners so far, creator first.
+        self.chain: dict[GrantId, tuple[HostId, ...]] = {}
         self.namings: list[GrantId] = []  # grants that appoint successors, in order
-        self.successors: tuple[HostId, ...] = ()  # the hosts that they appoint
+        self.successors: tuple[HostId, ...] = ()  # the hosts that ``namings`` appoint
         self.contradicted = False
         self.owned: dict[HostId, list[Block]] = {}  # caches GrantBook.owned
         # The network's first grant and the grants that add subnets, each with its position in that sequence.
         self.roots: dict[GrantId, int] = {}
 
     def hold(self, key: GrantId, grant: Grant) -> None:
-        """Assign a grant's indices to it. Callers apply a grant only after its parent grant."""
+        """Record that ``grant`` now covers its indices. Its parent grant must have been applied already."""
         root = grant.parent == NO_PARENT or bool(grant.opens)
         of = NO_PARENT if root else grant.parent
 
@@ -121,7 +123,7 @@ class _AddressSpace:
             self._move(grant, Block(grant.start, grant.size, key, len(self.chain[key]) - 1))
 
     def _move(self, grant: Grant, moved: Block) -> None:
-        """Update the cached blocks for a grant. Recomputing them would visit every grant made from them."""
+        """Move a block from the donor's cached list to the new owner's. Recomputing both would be slow."""
         if grant.donor in self.owned:
             self.owned[grant.donor] = [
                 Block(start, end - start, old.grant, old.depth)
@@ -143,7 +145,7 @@ class _AddressSpace:
 
 
 def _lengthened(chain: tuple[HostId, ...], owner: HostId) -> tuple[HostId, ...]:
-    """Append a host to a block's list of owners. If it owned the block before, cut the list back to it."""
+    """Append ``owner`` to a block's owners. If it is already listed, drop the later owners instead."""
     return (*chain[: chain.index(owner)], owner) if owner in chain else (*chain, owner)
 
 
@@ -153,7 +155,7 @@ class GrantBook:
     def __init__(self) -> None:
         self._grants: dict[GrantId, Grant] = {}
         self._children: dict[GrantId, list[GrantId]] = {}
-        # The grants in force. A grant that is neither here nor in ``invalid`` waits for an earlier one.
+        # The grants in force. A grant that is neither here nor in ``invalid`` waits for its parent.
         self._held: set[GrantId] = set()
         self._grounds: dict[NetworkId, _AddressSpace] = {}
         self._nothing = _AddressSpace()  # stands in for a network without grants; never modified
@@ -162,7 +164,7 @@ class GrantBook:
         self.confirmed: set[GrantId] = set()
         """This host's grants that all confirmers have stored (state/addresses/confirm.py)."""
         self.provisional: set[GrantId] = set()
-        """Grants taken over from a forgotten host. They are used last: an expulsion may undo the `forget`."""
+        """Grants inherited from a forgotten host. They are used last, because that host may get them back."""
 
     def __len__(self) -> int:
         return len(self._grants)
@@ -176,7 +178,7 @@ class GrantBook:
         if item.kind != Kind.GRANT or item.dead or not isinstance(grant, Grant) or not _well_formed(grant):
             return False
         if item.id in self._grants:
-            # Copies of one grant may differ in their proof, which is not part of the hash.
+            # Copies of one grant may differ in their signature (``proof``), which is not part of the hash.
             return self._grants[item.id] == grant or grant_id(grant) == item.id
         if grant_id(grant) != item.id:
             return False
@@ -198,7 +200,7 @@ class GrantBook:
                 self.add(grant_item(grant))
 
     def _settle(self, first: GrantId) -> None:
-        """Validate and apply a grant, and then the grants derived from it that arrived before it."""
+        """Validate and apply a grant, and then any of its descendants that were waiting for it."""
         undecided = [first]
         while undecided:
             key = undecided.pop()
@@ -318,7 +320,7 @@ class GrantBook:
         return roots[0][1] if roots else None
 
     def last_root(self, network: NetworkId) -> tuple[GrantId, Grant] | None:
-        """Return the parent for the next grant that adds a subnet, or None if no grant is known yet."""
+        """Return the latest grant that added a subnet, or else the network's first grant, or else None."""
         roots = self._roots(network)
         return roots[-1] if roots else None
 

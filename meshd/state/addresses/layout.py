@@ -117,7 +117,7 @@ class IndexSpace(msgspec.Struct, frozen=True):
         return str(self.subnets[0].address(index))
 
     def block_text(self, start: int, size: int) -> str:
-        """Return an aligned block as a prefix of the first family. ``size`` must be a power of two."""
+        """Format an aligned block as a CIDR prefix, IPv4 if possible. ``size`` must be a power of two."""
         first = self.subnets[0]
         return f"{first.address(start)}/{first.prefix.max_prefixlen - (size.bit_length() - 1)}"
 
@@ -140,7 +140,7 @@ class IndexSpace(msgspec.Struct, frozen=True):
         for number, subnet in enumerate(self.subnets):
             step = BARE[subnet.prefix.version]
             first = start + -subnet.offset(start) % step
-            # Count indices that end in .0 or :0, but those that end in both only once.
+            # Count the addresses that end in .0 or :0. An index whose two addresses both do counts once.
             if not number or self.subnets[0].offset(first) % BARE[4]:
                 alike += len(range(first, end, step))
         return end - start - len(kept) - alike + sum(map(self.looks_like_network, kept))
@@ -151,7 +151,7 @@ class IndexSpace(msgspec.Struct, frozen=True):
         return low, max(low, min(end, self.end))
 
     def auto_part(self, start: int, end: int) -> tuple[int, int]:
-        """Clip ``[start, end)`` to the automatic range. The ends are equal if there is no overlap."""
+        """Clip ``[start, end)`` to the range ``auto``. The ends are equal if there is no overlap."""
         low = max(start, self.auto[0])
         return low, max(low, min(end, self.auto[1]))
 
@@ -189,7 +189,7 @@ class Layout(msgspec.Struct, frozen=True):
         """Compute a network's layout.
 
         Raises BadRequest if it has no subnet, a subnet is not in CIDR notation, two subnets share indices, or
-        the automatic range is empty.
+        ``--ip-range`` leaves no index to allocate.
         """
         subnets = tuple(PlacedSubnet(_prefix(subnet.cidr), subnet.start) for subnet in network.subnets)
         if not subnets:
@@ -242,7 +242,7 @@ class Layout(msgspec.Struct, frozen=True):
     def why_reserved(self, ip: str | bytes) -> str | None:
         """Return why an address is never allocated, or None. Raises BadRequest like ``index_of``.
 
-        Only the address itself is considered, not the other address of its index.
+        The address of the other IP family that has the same index is not considered.
         """
         address = parse_address(ip)
         prefix = self._subnet_of(address).prefix
@@ -429,7 +429,7 @@ def _reservations(
 
 
 def _auto(ip_range: Sequence[str], of: Sequence[PlacedSubnet]) -> tuple[int, int]:
-    """Return the indices in every ``--ip-range``. Prefixes nest or are disjoint, so they form one range."""
+    """Return the range [start, end) of indices that lie in both the IPv4 and the IPv6 ``--ip-range``."""
     start = of[0].start
     low, high = start, start + _size(of)
     for text in ip_range:

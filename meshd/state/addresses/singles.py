@@ -1,9 +1,10 @@
-"""Ownership of single addresses: those that are used without the other address of their index.
+"""Ownership of addresses that are allocated singly, instead of as the IPv4 and IPv6 pair of one index.
 
 An index stands for one address of each family, and its owner owns both (state/addresses/layout.py). But an
 endpoint may request addresses with different indices (10.1.0.10 and fd00:1::10), or an address that has no
-index (fd00:1::dead:beef). Such *single* addresses are owned individually, through grants under a separate id
-that is derived from the network's. Initially the network's creator owns them all, and grants them on request.
+index (fd00:1::dead:beef). Such *single* addresses are owned individually, through grants for a pseudo network
+whose id is derived from the real network's. Initially the network's creator owns them all, and grants them on
+request.
 
 Before a single address is used, its index is *split*: the owner permanently grants it to a placeholder that
 is not a host. So no host, even one running an earlier version, ever allocates the address through its index.
@@ -31,7 +32,7 @@ class Allotted(msgspec.Struct, frozen=True):
 
     index: int
     ips: tuple[bytes, ...]
-    apart: tuple[int, ...] = ()  # one number per address, if the addresses do not all derive from ``index``
+    apart: tuple[int, ...] = ()  # each address's own index (``number``), if they do not all have ``index``
 
 
 class SingleSpace(IndexSpace, frozen=True):
@@ -46,15 +47,16 @@ class SingleSpace(IndexSpace, frozen=True):
 
 @functools.lru_cache(4096)
 def singles_of(network: NetworkId) -> NetworkId:
-    """Return the pseudo network id of the grants for a network's single addresses.
+    """Return the pseudo network id under which a network's unpaired addresses are granted.
 
-    The same id serves as the pseudo host that owns split indices, whose addresses are allocated separately.
+    The same id also serves as a pseudo host. An index is granted to that host when its IPv4 and IPv6
+    addresses are to be allocated separately.
     """
     return hashlib.blake2b(network, digest_size=ID_BYTES, person=b"meshd singles").digest()
 
 
 def place_of(ip: bytes) -> int:
-    """Return a packed address's position in the space of single addresses.
+    """Return the number under which an unpaired address is granted, in place of an index.
 
     It is a hash, because a /64 has more addresses than there are indices. If two addresses collide, only one
     of them can be used at a time.
@@ -68,7 +70,7 @@ def space_of(network: NetworkId, name: str, place: int, told: str) -> SingleSpac
 
 
 def number(layout: Layout, ip: str | bytes) -> int:
-    """Return an address's index, or a number from BEYOND up if it has none.
+    """Return an address's index. An address without one gets a hash that is above all indices (BEYOND).
 
     Raises BadRequest if the address is outside the network's subnets.
     """
@@ -86,10 +88,10 @@ def places(endpoint: Endpoint) -> tuple[tuple[NetworkId, int], ...]:
 
 
 def known_by(endpoint: Endpoint | Allotted) -> int:
-    """Return the number that identifies an endpoint when its addresses are requested again.
+    """Return the number by which a detached endpoint is found when a new one requests the same addresses.
 
-    This is the endpoint's index. If its addresses were allocated separately, it is instead a hash of one of
-    them, because other endpoints may share their indices.
+    This is the endpoint's index. If its IPv4 and IPv6 addresses were allocated separately, another endpoint
+    may use the other half of either index. The number is then a hash of one of the addresses.
     """
     if not endpoint.apart:
         return endpoint.index
@@ -98,14 +100,15 @@ def known_by(endpoint: Endpoint | Allotted) -> int:
 
 
 def filed(network: NetworkId, known: int) -> tuple[NetworkId, int]:
-    """Convert a result of ``known_by`` to a position among the network's indices or single addresses."""
+    """Convert a result of ``known_by`` to the (network id, index) under which its usage is tracked."""
     return (network, known) if known < BEYOND else (singles_of(network), known - BEYOND)
 
 
 def root(book: GrantBook, network: NetworkId) -> Item | None:
-    """Create the root grant of a network's unpaired addresses; None if its first grant is unknown.
+    """Create the grant that gives all unpaired addresses to the network's creator.
 
-    The root grant is derived from the network's first grant, so all hosts compute the same one.
+    It is derived from the network's first grant, so all hosts compute the same one. Returns None if the first
+    grant is unknown.
     """
     first = book.genesis(network)
     if first is None:

@@ -6,8 +6,9 @@ grants, so operators on both sides of a partition get the same result. If two ho
 anyway, their grants conflict and the block is quarantined (state/addresses/grants.py).
 
 Successors are appointed when the network is created. If there were fewer than SUCCESSORS, or some have left
-since, the owner of the network's first index appoints more (``naming``). It does so by granting that index,
-which no endpoint can have, to itself. Two concurrent appointments conflict like any other two grants.
+since, the owner of the network's first index appoints more (``naming``). The appointment is a grant of that
+index from the host to itself; no endpoint can have that index. So two concurrent appointments are detected
+like any other conflicting grants.
 
 This module must not depend on endpoints, on failure detection or on how grants are sent.
 """
@@ -50,7 +51,7 @@ def naming(
     owner, first = book.block_of(network, 0) or (None, None)
     if first is None or owner != me or not book.valid(first.grant):
         return None
-    # Computed last, because every host calls this for every network every few seconds.
+    # This scans all hosts, so it comes last: the function runs for every network every few seconds.
     others = {*hosts} - there - {*gone, me}
     if not others:
         return None
@@ -96,5 +97,5 @@ def successor_of_forgotten(book: GrantBook, key: bytes, forgotten: Collection[Ho
 def successor_of_leaving(
     book: GrantBook, key: bytes, me: HostId, alive: Collection[HostId], others: Iterable[HostId]
 ) -> HostId | None:
-    """Return who inherits a leaving host's grant: the first live heir, or else a live one of ``others``."""
+    """Return the heir of a leaving host's grant: the first live host from ``line``, or else ``others``."""
     return next((host for host in [*line(book, key), *others] if host != me and host in alive), None)

@@ -1,7 +1,7 @@
 """Tracks which indices of each network are in use, and when the others were released.
 
-The state is updated from endpoint records. Times are the caller's monotonic seconds. An index that was
-released before this daemon started counts as released when its record is loaded.
+The state is updated from endpoint records. Times are the caller's monotonic seconds. If an index was released
+before this daemon started, its release time is when the tombstone was loaded.
 """
 
 from bisect import bisect_left, insort
@@ -170,7 +170,7 @@ class Usage:
         return any(place[0] == network for place in self._where.get(endpoint, ()))
 
     def rest(self, network: NetworkId, index: int, now: float) -> None:
-        """Start the reuse delay of an index, also of one that no endpoint had, such as a service's."""
+        """Record that an index was released now, which delays its reuse. Services' indices use this too."""
         self._networks[network].released[index] = now
 
     def _move(self, endpoint: EndpointId, to: tuple[Place, ...], now: float) -> None:

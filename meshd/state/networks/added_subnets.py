@@ -1,9 +1,9 @@
-"""Adds ("opens") a subnet on an existing network: its indices, and the validation of its grant.
+"""Plans the indices of a subnet that is added to ("opened" on) a network, and validates its grant.
 
 Only the network's creator opens subnets, though any host may ask it to. So one host orders concurrent
-requests, and none succeeds while that host is unreachable. The grants form a chain, whose order is also the
-order of allocation. A creator whose state was rolled back or cloned may still open overlapping subnets.
-state/addresses/grants.py detects that and quarantines them.
+requests, and none succeeds while that host is unreachable. Each such grant names the previous one as its
+parent, and addresses are allocated from the subnets in that order. A creator whose state was rolled back or
+cloned may still open overlapping subnets. state/addresses/grants.py detects that and quarantines them.
 
 This module does not know who may allocate addresses, or how grants are sent.
 """
@@ -104,7 +104,7 @@ def space_size(opens: Sequence[Subnet]) -> int:
 def fault(grant: Grant, parent: Grant, *, of_root: bool) -> str:
     """Return why a grant that adds subnets is invalid, or "" if it is valid.
 
-    ``of_root`` means that ``parent`` is the network's first grant, or also adds a subnet.
+    ``of_root`` is true if ``parent`` is the network's first grant, or a grant that added a subnet.
     """
     if not of_root or grant.donor != grant.owner or grant.owner != parent.owner:
         return "it adds a subnet but does not come from the network's creator"

@@ -2,9 +2,9 @@
 
 They are set per network (``--opt allow=``) or per endpoint (``--allow``). The rules are in plan/firewall.py.
 
-Frames are checked at the container's port. Other hosts check only the source MAC, so hosts running earlier
-versions carry these packets too. There is no permission for additional MACs, because each MAC needs its own
-FDB entry.
+Only the sending container's host checks the permissions. Other hosts check just the source MAC, so they
+accept these packets even if they run an earlier version. There is no permission for additional MACs, because
+each MAC needs its own FDB entry.
 """
 
 from collections.abc import Iterable, Mapping

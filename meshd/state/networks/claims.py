@@ -14,8 +14,8 @@ from meshd.state.networks.prefixes import Prefixes, UsedPrefix, prefix_taken
 class Claims(IndexedDict[NetworkId, Network]):
     """All live networks, including those that this host cannot use.
 
-    Subnets on a named parent are indexed separately, because LANs behind different parents may use the same
-    subnet.
+    Subnets of macvlan and ipvlan networks with a ``--parent`` are indexed per parent interface, because LANs
+    behind different parents may use the same subnet.
     """
 
     def __init__(self, networks: Iterable[tuple[NetworkId, Network]] = ()) -> None:
@@ -62,7 +62,7 @@ class Claims(IndexedDict[NetworkId, Network]):
         return [("name", value.name), ("vni", value.vni), ("parent", parent_of(value))]
 
     def _filing(self, network: Network) -> Iterator[tuple[Prefixes, UsedPrefix]]:
-        """Yield each of a network's subnets with each set that it belongs in."""
+        """Yield (prefix set, subnet) for every set in which one of the network's subnets must be listed."""
         lan = own_lan(network.driver, parent_of(network), host_access=network.host_access)
         sets = [self._routed] if lan is None else [self._on_lans, self._on_lan.setdefault(lan, Prefixes())]
         for subnet in network.subnets:

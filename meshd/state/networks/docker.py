@@ -129,8 +129,8 @@ def check_fit(facts: Network, wanted: CreateArguments) -> None:
 def check_kind(facts: Network, asked: NetworkRequest, given: Collection[str] = ()) -> None:
     """Raise Conflict if a network has the requested subnets but another driver or other options.
 
-    ``given`` holds the options that the user specified, because ``asked`` does not distinguish a flag that is
-    turned off from one that was omitted.
+    ``given`` names the options that the user specified. In ``asked``, a flag that was turned off looks the
+    same as one that was omitted.
     """
     there: dict[str, object] = {"driver": facts.driver, "parent": parent_of(facts), **facts.options}
     want: dict[str, object] = {"driver": asked.driver, "parent": asked.parent, **asked.options}

@@ -36,8 +36,8 @@ def is_encrypted(network: Network) -> bool:
 def tunnel_room(underlay_mtu: int, address: bytes) -> int:
     """Return the size of the largest packet that fits the tunnel. ``address`` is the host's, packed.
 
-    The size is a multiple of PADDED_TO. Otherwise a host with a larger underlay MTU would pad packets beyond
-    this size.
+    The size is a multiple of PADDED_TO. WireGuard pads packets to such a multiple, so a peer with a larger
+    MTU would otherwise send packets that are too large for this host.
     """
     return (underlay_mtu - TUNNEL_OVERHEAD[len(address)]) // PADDED_TO * PADDED_TO
 

@@ -62,7 +62,7 @@ def parent_of(network: Network) -> str | None:
 
 
 def own_lan(driver: str, parent: str | None, *, host_access: bool) -> str | None:
-    """Return the parent that distinguishes a network's LAN from other LANs, which may use the same subnet.
+    """Return the parent interface on which a network's subnet must be unique. Other LANs may reuse it.
 
     Returns None if the subnet must be unique among all networks: when each host chooses its own parent, or
     when hosts have routes to the network's addresses.

@@ -37,8 +37,8 @@ def ula48(secret: bytes) -> ipaddress.IPv6Network:
 def in_brief(routes: Sequence[str], pools: Sequence[Prefix], most: int) -> tuple[str, ...]:
     """Summarise a host's routes in at most ``most`` prefixes.
 
-    Routes that overlap ``pools`` come first, because they affect the choice of new subnets. If there are too
-    many of them, the longest are widened until they merge.
+    Routes that overlap ``pools`` are kept in preference, because they affect the choice of new subnets. If
+    there are too many of those, the longest prefixes are shortened until enough of them merge.
     """
     if len(routes) <= most:
         return tuple(routes)
@@ -80,8 +80,9 @@ def _choose(
 ) -> Prefix:
     """Return the first free subnet, searching upwards from a position given by the network id's hash.
 
-    One half of the pools is searched before the other, starting with the upper half if ``upper`` is true. A
-    pool that is smaller than ``length`` counts as one candidate. Occupied ranges are skipped in one step.
+    One half of the pools is searched before the other, starting with the upper half if ``upper`` is true.
+    ``length`` is the subnet's prefix length; a pool that is too small for it is used whole. Occupied ranges
+    are skipped in one step.
     """
     lengths = [max(length, pool.prefixlen) for pool in pools]
     counts = [1 << (size - pool.prefixlen) for pool, size in zip(pools, lengths, strict=True)]
@@ -112,7 +113,7 @@ def _choose(
 def _locate(
     pools: Sequence[Prefix], lengths: Sequence[int], counts: Sequence[int], at: int
 ) -> tuple[Prefix, int, int, int]:
-    """Locate candidate number ``at``. Returns (pool, prefix length, offset in the pool, candidates left)."""
+    """Find subnet number ``at`` across all pools. Returns (pool, prefix length, offset, subnets left)."""
     for pool, size, candidates in zip(pools, lengths, counts, strict=True):
         if at < candidates:
             return pool, size, at, candidates - at

@@ -1,7 +1,8 @@
 """An index of the prefixes in use, for finding overlaps without comparing against all of them.
 
-If two prefixes overlap, one contains the other. So an existing prefix overlaps a new one only if it starts
-inside it, or if it contains its first address, which takes one lookup per prefix length in use.
+If two prefixes overlap, one contains the other. So there are two cases to check: an existing prefix starts
+inside the new one, or it contains the new one's first address. The second check takes one lookup per prefix
+length in use.
 """
 
 import functools
@@ -55,7 +56,7 @@ class Prefixes:
             self._removed.add(version)
 
     def meeting(self, prefix: Prefix) -> UsedPrefix | None:
-        """Return a used prefix that overlaps ``prefix``: the largest around it, or the first inside it."""
+        """Return a used prefix that overlaps ``prefix``: the largest supernet, or else the first subnet."""
         version, first, bits = prefix.version, int(prefix.network_address), prefix.max_prefixlen
         for length in sorted(self._lengths[version]):
             if length > prefix.prefixlen:

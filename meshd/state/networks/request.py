@@ -180,7 +180,7 @@ def plan_network(
 
 
 def needs_broadcast(options: Mapping[str, str]) -> bool:
-    """Return whether the options need broadcast, for gratuitous ARP or router advertisements."""
+    """Return whether the options imply --broadcast, as gratuitous ARP and router advertisements need it."""
     return vips.OPTION in options or allowed.ADVERTISING in allowed.allowed(options)
 
 

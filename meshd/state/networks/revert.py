@@ -14,9 +14,9 @@ from meshd.model import HostId, Item, Network
 
 
 def reverted(versions: Sequence[Item], counts: Callable[[Item], bool], writer: HostId) -> Item | None:
-    """Return a new version of a network's record, without the changes of versions that ``counts`` rejects.
+    """Return a new version of a network's record that undoes each update for which ``counts`` is false.
 
-    ``versions`` runs from the oldest to the current one. Returns None if none of those changes remains.
+    ``versions`` runs from the oldest to the current one. Returns None if there is nothing to undo.
     """
     present = versions[-1]
     if not isinstance(present.body, Network) or present.body.removing:
@@ -33,7 +33,7 @@ def reverted(versions: Sequence[Item], counts: Callable[[Item], bool], writer: H
 
 
 def _undo(present: dict[str, Any], before: dict[str, Any], after: dict[str, Any]) -> dict[str, Any]:
-    """Undo the change from ``before`` to ``after`` in each entry of ``present`` that is unchanged since."""
+    """Return ``present`` with each value that still equals ``after``'s reset to its value in ``before``."""
     result = {}
     for key in {**present, **before}:
         value = present.get(key)

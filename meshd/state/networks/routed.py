@@ -22,7 +22,7 @@ BYTES = {"ipv4": 4, "ipv6": 16}
 
 
 def parse(text: str) -> frozenset[int]:
-    """Parse comma-separated family names into address lengths. Raises BadRequest."""
+    """Parse a value such as "ipv4,ipv6" into address lengths in bytes: {4, 16}. Raises BadRequest."""
     asked = {word.strip() for word in text.split(",")}
     unknown = sorted(asked - BYTES.keys())
     if unknown:
@@ -31,7 +31,7 @@ def parse(text: str) -> frozenset[int]:
 
 
 def families(options: Mapping[str, str]) -> frozenset[int]:
-    """Return the address lengths of the families that these options exempt from masquerading."""
+    """Return the IP families that are not masqueraded, as address lengths in bytes (4, 16)."""
     return parse(options[OPTION]) if OPTION in options else frozenset()
 
 
@@ -56,7 +56,7 @@ def check(options: Mapping[str, str], subnets: Iterable[str], *, internal: bool)
 
 
 def part_of_a_lan(facts: HostFacts, subnets: Sequence[Prefix], asked: frozenset[int]) -> HostFacts:
-    """Return a host's facts without the routes that contain a routed subnet.
+    """Return a host's facts without its routes to prefixes that contain a subnet with ``--opt routed``.
 
     A routed subnet is often carved out of the LAN's prefix. It does not conflict with the route to the LAN,
     because the longer prefix wins.

@@ -3,10 +3,10 @@
 meshd never allocates these addresses. The current holder announces itself with gratuitous ARP or an
 unsolicited neighbour advertisement, which the bridges deliver.
 
-So an address moves without involving any daemon. A record of the move would arrive later and could be wrong,
-and without AF_PACKET the daemon could not repeat the ARP on other hosts. The price is that ARP travels
-between hosts on these networks. The holder must use its endpoint's MAC: frames from VRRP's virtual MACs
-(keepalived's use_vmac) are dropped.
+So an address moves without involving any daemon. Gossiping the move instead would be slower and could be
+wrong, and the other daemons could not announce it to their containers, because they may not open AF_PACKET
+sockets. The price is that ARP travels between hosts on these networks. The holder must use its endpoint's
+MAC: frames from VRRP's virtual MACs (keepalived's use_vmac) are dropped.
 """
 
 import ipaddress
