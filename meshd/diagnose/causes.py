@@ -1,7 +1,7 @@
-"""Names the reasons for which a namespace loses packets, each with the command that removes it. No I/O.
+"""Finds why a namespace loses packets, and suggests a command that fixes each cause. No I/O.
 
 Each function examines one kind of evidence and yields a failed step only for a fault that the evidence shows.
-Counters also count other traffic, so journey.py consults them only where the probes disappeared.
+Drop counters include unrelated traffic, so journey.py consults them only where the probes disappeared.
 """
 
 import re
@@ -19,13 +19,13 @@ IPTABLES_CHAIN = re.compile(r"[A-Z][\w-]*|ufw6?-.*")
 IPTABLES_TABLES = ("filter", "raw", "mangle", "nat", "security")
 MAIN_TABLE = 254
 ARP_IGNORE_ALL = 8
-# On a busy interface, these qdiscs drop some packets of other traffic. They never stop a flow completely.
+# Ordinary qdiscs. They drop some packets on any busy interface, but never block a flow completely.
 QUEUES = ("fq_codel", "fq", "fq_pie", "cake", "mq", "pfifo_fast")
 PLAIN_QDISCS = (*QUEUES, "noqueue", "noop", "")
 
 
 class Place(NamedTuple):
-    """A network namespace: a host's, or that of the endpoint ``inside`` on the host."""
+    """A network namespace: that of ``host`` itself or, if ``inside`` names an endpoint, of its container."""
 
     host: str
     inside: str = ""
@@ -39,11 +39,11 @@ class Place(NamedTuple):
         return self.inside or self.host
 
     def fault(self, step: str, detail: str, *command: object, hint: str = "") -> Step:
-        """Return a failed step in this namespace. ``command`` has the words of its remedy."""
+        """Return a failed step for this namespace. ``command`` is the argv of a command that fixes it."""
         return self.fault_line(step, detail, shell.command(*command), hint)
 
     def fault_line(self, step: str, detail: str, command: str, hint: str = "") -> Step:
-        """Like ``fault``, for a command line that is already quoted."""
+        """Return a failed step for this namespace, with a shell command line that fixes it."""
         where = f"in {self.inside}'s network namespace on {self.host}" if self.inside else f"on {self.host}"
         remedy = where + (f", {hint}" if hint else "") + (f": {command}" if command else "")
         return Step(step, "wrong", detail, self.host, remedy, command, self.inside)
@@ -108,10 +108,10 @@ def dropped(place: Place, seen: Seen, what: str, traffic: Traffic) -> Iterator[S
 
 
 def changed(place: Place, seen: Seen, what: str, traffic: Traffic, *also: str) -> Iterator[Step]:
-    """Name another program's rule that sent the probes elsewhere.
+    """Report another program's firewall rule that rewrote or diverted the probes.
 
-    Statements such as `masquerade` and `notrack` are common and mostly harmless. They count only if ``also``
-    names them.
+    Rules that use `snat`, `masquerade` or `notrack` are common and mostly harmless. They are reported only if
+    ``also`` lists their statement.
     """
     harmless = {"snat", "masquerade", "notrack"}.difference(also)
     if seen.changed and seen.change not in harmless:
@@ -121,7 +121,7 @@ def changed(place: Place, seen: Seen, what: str, traffic: Traffic, *also: str) -
 
 
 def rewritten(place: Place, seen: Seen, what: str, *, source: bool = False) -> Iterator[Step]:
-    """Report that the probes' destination, or their ``source``, changes although no nftables rule matched."""
+    """Report NAT that no nftables rule explains. With ``source``, a changed source address counts too."""
     for start, end in (("sent", "leaves"), ("arrives", "taken"), ("arrives", "routed")):
         before, after = seen.headers.get(start), seen.headers.get(end)
         if seen.changed or before is None or after is None:
@@ -141,7 +141,7 @@ def rewritten(place: Place, seen: Seen, what: str, *, source: bool = False) -> I
 
 
 def source_nat(place: Place, seen: Seen, what: str) -> Iterator[Step]:
-    """Report NAT that really changes the source address of a host's own packets to another host."""
+    """Report NAT that changed the source address of the packets that a host sent to another host."""
     before, after = seen.headers.get("sent"), seen.headers.get("leaves")
     if before is not None and after is not None and before[0] != after[0]:
         yield from changed(place, seen, what, Traffic.of("to", before[1]), "snat", "masquerade")
@@ -149,7 +149,7 @@ def source_nat(place: Place, seen: Seen, what: str) -> Iterator[Step]:
 
 
 def legacy(place: Place, survey: Survey, what: str, traffic: Traffic, *skipped: str) -> Iterator[Step]:
-    """Name the iptables-legacy rule whose counter rose. The probes did not pass the ``skipped`` chains."""
+    """Report an iptables-legacy drop rule whose counter rose, ignoring rules in the ``skipped`` chains."""
     for rule in [rule for rule in survey.legacy if rule.chain not in skipped][:1]:
         which = f"rule {rule.handle}" if rule.handle else "the policy"
         detail = f"{place} drops {what}: {which} of chain {rule.chain} in table {rule.table} of {rule.family}"
@@ -157,7 +157,7 @@ def legacy(place: Place, survey: Survey, what: str, traffic: Traffic, *skipped: 
 
 
 def _accept(rule: Rule | None, traffic: Traffic) -> str:
-    """Return the command that accepts the traffic at the head of a rule's chain, or ""."""
+    """Return a command that inserts an accept rule for ``traffic`` first in ``rule``'s chain, or ""."""
     # firewalld may lock its table against other programs.
     if rule is None or not traffic.nft or rule.table == "firewalld":
         return ""
@@ -192,7 +192,7 @@ def ipsec(place: Place, survey: Survey, what: str, direction: str) -> Iterator[S
 
 
 def reverse_path(place: Place, survey: Survey, seen: Seen, what: str) -> Iterator[Step]:
-    """Report probes that arrived on an interface through which their source is not routed."""
+    """Report probes that rp_filter dropped, because the route back to their source uses another interface."""
     device = seen.devices.get("arrives")
     if device and "TcpExtIPReversePathFilter" in survey.counters:
         detail = (
@@ -244,7 +244,7 @@ def strays(route: Route) -> bool:
 
 
 def wrong_route(place: Place, route: Route, why: str) -> Step:
-    """Report a route that leads the wrong way, as ``why`` explains."""
+    """Report a wrong route. ``why`` is the end of the message, and says what is wrong with the route."""
     ip, to = _ip(route), route.destination
     leads = f"via {route.gateway} on {route.device}" if route.gateway else f"out of {route.device}"
     detail = f"{place} routes packets for {to} {leads} (route {_entry(route)}{_by_rule(route)}), {why}"
@@ -290,7 +290,8 @@ def overlapping_subnet(
 ) -> Iterator[Step]:
     """Report that another interface's subnet captures packets for the ``subnet`` of ``device``."""
     captured = route.kind == "unicast" and route.device == route.subnet_device != device.name
-    if captured and (also_equal or route.subnet != subnet):  # a container may be on one network twice
+    # Equal subnets are normal in a container that has two interfaces on the same network.
+    if captured and (also_equal or route.subnet != subnet):
         detail = (
             f"{place} routes packets for {route.destination} out of {route.device}, "
             f"whose subnet {route.subnet} overlaps {network}'s {subnet}"
@@ -311,7 +312,7 @@ def past_bridge(
 
 
 def way(route: Route) -> str:
-    """Say by which interface and gateway a route leads, and which rule selects it."""
+    """Describe a route for a message: its interface, its gateway, and the routing rule that selects it."""
     found = f"via {route.gateway} on {route.device}" if route.gateway else f"by {route.device}"
     return found + (f" (table {route.table}, which ip rule {route.rule} selects)" if route.rule else "")
 
@@ -414,7 +415,10 @@ def suspects(devices: Iterable[tuple[object, Device | None]]) -> list[str]:
 def traffic_control(
     place: Place, devices: Iterable[Device | None], what: str, *, partial: bool = False
 ) -> Iterator[Step]:
-    """Report a tc qdisc or filter that dropped packets meanwhile. ``partial``: some probes did pass."""
+    """Report a tc qdisc or filter that dropped packets while the probes were sent.
+
+    Ordinary qdiscs such as fq_codel are reported only with ``partial``, which means that some probes passed.
+    """
     for device in filter(None, devices):
         for qdisc in (each for each in device.dropping if partial or each.kind not in QUEUES):
             by = f"qdisc {qdisc.kind}" if qdisc.parent == "root" else f"a filter of qdisc {qdisc.kind}"
@@ -428,7 +432,7 @@ def traffic_control(
 def wrong_mtu(
     place: Place, device: Device | None, mtu: int, network: str, *, exact: bool = False
 ) -> Iterator[Step]:
-    """Report a device whose MTU is below the ``mtu`` that a network needs or, with ``exact``, above it."""
+    """Report a device whose MTU is smaller than ``mtu``. With ``exact``, report a larger MTU too."""
     if device is not None and (device.mtu < mtu or (exact and device.mtu > mtu)):
         detail = (
             f"{place}'s {device.name} has MTU {device.mtu}, but {network} needs {mtu}: large packets are lost"

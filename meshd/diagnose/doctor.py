@@ -1,7 +1,7 @@
 """``meshctl doctor``: checks a host and suggests a remedy for each problem.
 
-Most conditions are monitored continuously, and each alarm names the check that lists it (meshd/alarms.py).
-The other checks run on request (``LOOKED_AT``).
+The daemon detects most problems continuously and raises alarms (meshd/alarms.py), which doctor lists as
+findings. The checks in ``LOOKED_AT`` run only when doctor is called.
 """
 
 import shutil
@@ -27,8 +27,10 @@ from meshd.swim.members import State
 
 NAMED_MAX = 5
 CLOCKS_ASKED = 8
-CLOCK_OFF_S = 2.0  # clock offset that causes a warning; it is harmless, but makes hosts' events hard to order
-AGREED_S = 60.0  # warn if no peer's digest has matched for this long; they are compared every second or two
+# Warn if another host's clock differs by this much. That is harmless, but makes events hard to put in order.
+CLOCK_OFF_S = 2.0
+# Warn if this host's digest has matched no peer's for this long. Digests are compared every second or two.
+AGREED_S = 60.0
 ROOM_MIN_BYTES = 64 * 1024 * 1024
 LAG_S = 1.0
 COMPARE_S = 3.0
@@ -39,7 +41,7 @@ WATCHED = (
     "other programs", "neighbour tables", "checksums", "names", "settings", "Docker", "endpoints",
     "conntrack",
 )  # fmt: skip
-"""The checks that are listed as ok while they have no alarm. An alarm may also name any other check."""
+"""The checks that doctor shows as ok if no alarm belongs to them. Alarms can belong to other checks too."""
 
 
 def watched(cluster: Cluster) -> Iterator[Finding]:
@@ -167,7 +169,7 @@ async def clocks(cluster: Cluster) -> Finding:
 
 
 async def _unnoticed(cluster: Cluster) -> list[Finding]:
-    """Compare the kernel afresh, because changes to iptables-legacy are noticed only after a while."""
+    """Look now for missing kernel objects, because the daemon is slow to notice iptables-legacy changes."""
     with suppress(KernelError), trio.move_on_after(COMPARE_S):
         if not any(cluster.reconciler.counts().values()):
             missing = (await cluster.reconciler.diff())["missing"]

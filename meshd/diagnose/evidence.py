@@ -1,8 +1,8 @@
-"""Collects one host's evidence about a path (facts.Facts), locally or for a peer (hosts/queries.py).
+"""Collects this host's evidence about a path (facts.Facts), for a trace that runs here or on another host.
 
 If the path does not work, both hosts start watching packets (``begin``), then send probes (``look``), then
-report the packets they saw (``end``). With separate phases, an unseen probe was really lost, however slow
-either host was. Last, each host asks its kernel about the routes, devices and counters (``examine``).
+report the packets they saw (``end``). Each phase ends on both hosts before the next begins, so a slow host
+cannot miss a probe. Last, each host reads its routes, devices and counters (``examine``).
 """
 
 import re
@@ -34,12 +34,12 @@ from meshd.state.networks.encrypted import is_encrypted
 
 log = structlog.get_logger("meshd.trace")
 
-WATCHED_S = 20.0  # a watch expires after this long if its caller never ends it
+WATCHED_S = 20.0  # packet tracing stops after this long, even if the requesting host never ends it
 # The daemon sends enough probes to show partial loss; the source container also sends its own.
-PROBES, PROBE_EVERY_S = 32, 0.033  # over a second in all, the interval at which ARP is repeated
+PROBES, PROBE_EVERY_S = 32, 0.033  # the series lasts over 1 s, so that it includes an ARP retry
 TRANSLATED_MAX = 16
 MEASURED_TRIES = 140
-# Polling interval of the path MTU test, which takes one round trip, or seconds if the MTU is reduced.
+# How often to check whether the path MTU test is done. It takes one round trip, or seconds on a low-MTU path.
 MEASURED_EVERY_S = 0.05
 ANSWER_S = 3.5  # timeout of a TCP probe; the kernel gives up resolving a neighbour after 3 s
 IP_TRANSPARENT, IPV6_TRANSPARENT = 19, 75  # linux/in.h, linux/in6.h
@@ -51,22 +51,22 @@ WatchName = Annotated[str, msgspec.Meta(pattern=r"^([0-9a-f]{8})?$")]
 class Question(msgspec.Struct, frozen=True):
     """Describes the path that a host is asked to examine."""
 
-    ends: tuple[End, End]  # FROM and TO
+    ends: tuple[End, End]  # the source and the target
     network: HexId  # "" if the hosts share no network
-    watch: WatchName = ""  # name of the packet watch; "" if no fault is being traced
+    watch: WatchName = ""  # a random id for this run of packet tracing; "" if packets are not traced
     port: int = 0  # TCP or UDP port, or 0 for any
-    internal: bool = False  # the network has no gateway, so the host cannot reach TO
+    internal: bool = False  # the network has no gateway, so the target's host cannot probe the target
     marks: dict[
         str, Annotated[int, msgspec.Meta(ge=0, lt=2**32)]
-    ] = {}  # firewall marks of the watched packets, keyed like Survey.routes
+    ] = {}  # the fwmark to use in each route look-up, by the route's key in Survey.routes
     udp: bool = False
     translated: Annotated[
         tuple[tuple[str, int], ...], msgspec.Meta(max_length=TRANSLATED_MAX)
-    ] = ()  # as in Path
-    upstream: Annotated[tuple[str, ...], msgspec.Meta(max_length=TRANSLATED_MAX)] = ()  # as in Path
+    ] = ()  # see facts.Path.translated
+    upstream: Annotated[tuple[str, ...], msgspec.Meta(max_length=TRANSLATED_MAX)] = ()  # see facts.Path
 
     def other(self, me: HostId) -> End:
-        """Return the end that is not on this host, or FROM if both are."""
+        """Return the end of the path that is not on this host, or the source if both ends are here."""
         return next((end for end in self.ends if end.host != me.hex()), self.ends[0])
 
 
@@ -92,13 +92,14 @@ async def begin(cluster: Cluster, asked: Question) -> bool:
 
 
 async def end(cluster: Cluster, asked: Question) -> dict[str, Seen]:
-    """End the watch and return its observations, by flow.
+    """Stop tracing packets, and return what happened to each flow (see ``flows`` for their names).
 
-    "out" and "back" combine all probes. "out_container" and "back_container" lack the daemon's own.
+    "out" and "back" cover the probes of both the container and the daemon. "out_container" and
+    "back_container" cover only the container's.
     """
     found = await cluster.reconciler.in_kernel_thread(cluster.kernel.packets.end, asked.watch)
     seen = {flow: from_sight(sight) for flow, sight in found.items()}
-    # Take packet counts from the daemon's probes only, because both hosts watch all of those.
+    # Count only the daemon's probes: they are all sent while both hosts are tracing, so the counts compare.
     for flow in ("out", "back"):
         real, counted = seen.get(flow, Seen()), seen.pop(f"{flow}_counted", Seen())
         if real.stages:
@@ -112,12 +113,12 @@ async def end(cluster: Cluster, asked: Question) -> dict[str, Seen]:
 
 
 def flows(cluster: Cluster, asked: Question) -> dict[str, list[str]]:
-    """Return the packet matches to watch, by flow name.
+    """Return the nft matches for each flow (a named group of packets) that this host should trace.
 
-    "out" is from FROM to TO and "back" is the reverse, both inside VXLAN. The variants are "counted" (the
-    daemon's own probes), "bare" (not encapsulated), "arp" (the sender's address resolution), "gossip", and
-    "sealed" (the WireGuard packets of an encrypted network). "control_out" and "control_in" are this host's
-    TCP connections to the other daemon, and "host_arp" is that host's address resolution.
+    "out" is the probes from source to target inside VXLAN, and "back" is the reverse. Each direction also has
+    "*_counted" (the daemon's own probes), "*_bare" (not encapsulated), "*_arp" (the sender's ARP), "gossip_*"
+    and "sealed_*" (WireGuard packets). "control_out" and "control_in" are this host's TCP connections to the
+    other daemon, and "host_arp" is ARP between the two hosts.
     """
     found: dict[str, list[str]] = {}
     source, target = asked.ends
@@ -128,7 +129,8 @@ def flows(cluster: Cluster, asked: Question) -> dict[str, list[str]]:
                 *ips, cluster.settings.vxlan.port, asked.port * asked.udp
             )
             found[f"{word}_counted"] = [counted]
-            to = ips[1] if sender.host else b""  # an answer from outside is addressed to the host
+            # Replies from outside the cluster match any destination: NAT addresses them to the host.
+            to = ips[1] if sender.host else b""
             found[f"{word}_bare"] = packetwatch.bare(
                 ips[0], to, asked.port, answer=word == "back", udp=asked.udp
             )
@@ -170,7 +172,7 @@ def _ports(cluster: Cluster, asked: Question) -> dict[str, tuple[str, int, int]]
 async def look(cluster: Cluster, asked: Question) -> Facts:
     """Collect this host's facts about the path, omitting any that cannot be determined.
 
-    During a watch, also list missing kernel objects and send probes.
+    If packets are being traced (``asked.watch``), also list missing kernel objects and send probes.
     """
     target = asked.ends[1]
     other = asked.other(cluster.me).host
@@ -201,7 +203,10 @@ async def look(cluster: Cluster, asked: Question) -> Facts:
 
 
 async def examine(cluster: Cluster, asked: Question) -> Survey:
-    """Survey this host, and send probes meanwhile if a fault is being traced. Raises KernelError."""
+    """Read this host's devices, routes and drop counters for the path. Raises KernelError.
+
+    If ``asked.watch`` is set, send probes first, to see which counters rise.
+    """
     in_kernel_thread = cluster.reconciler.in_kernel_thread
     try:
         before = await in_kernel_thread(survey.read_counters)
@@ -226,7 +231,7 @@ async def examine(cluster: Cluster, asked: Question) -> Survey:
 
 
 def with_marks(asked: Question, host: str, seen: Mapping[str, Seen]) -> Question:
-    """Add the firewall marks that a host's watch has seen, since routing rules can select them."""
+    """Add the fwmarks that ``host`` saw on the probes to ``asked``, since routing rules can match marks."""
     word = "out" if host == asked.ends[0].host else "back"
     flows = {
         "tunnel": (f"sealed_{word}", word),
@@ -258,7 +263,7 @@ def _devices(tables: Tables, asked: Question) -> dict[str, str]:
 
 
 def _packets(cluster: Cluster, asked: Question) -> dict[str, Packet]:
-    """Return the packets whose routes matter, by their keys in Survey.routes."""
+    """Describe the packets for which to look up a route. Each key becomes a key of Survey.routes."""
     source, target = asked.ends
     found: dict[str, Packet] = {}
     ports = _ports(cluster, asked)
@@ -307,7 +312,9 @@ async def _interfaces(cluster: Cluster, asked: Question) -> dict[str, Interface]
         there = await cluster.reconciler.in_kernel_thread(cluster.kernel.far_end, at.host_if)
         if there is not None:
             found[each.id] = Interface(True, there.name, there.up, there.ips)
-        elif at.host_if.startswith(names.VETH):  # a macvlan or ipvlan may just not have been located yet
+        # Only a veth is certainly gone. A macvlan or ipvlan may be in a namespace that meshd has not found
+        # yet.
+        elif at.host_if.startswith(names.VETH):
             found[each.id] = Interface(False)
     return found
 
@@ -352,10 +359,10 @@ async def _carried(cluster: Cluster, host: HostId) -> int:
 
 
 async def _send_probes(tables: Tables, asked: Question) -> None:
-    """Send UDP probes through the tunnel, with the local end's address as their source.
+    """Send UDP probes through the tunnel, using the local container's address as their source.
 
-    They take the same path as the container's own packets, and the watch records their fate. They never reach
-    the remote container, because the remote bridge does not know this bridge's MAC.
+    They take the same path as the container's own packets, so tracing them shows where packets are lost. They
+    never reach the remote container, because the remote bridge does not know this bridge's MAC.
     """
     source, target = asked.ends if _is_here(tables, asked.ends[0]) else reversed(asked.ends)
     crosses = _is_here(tables, source) and target.host not in ("", source.host)
@@ -386,14 +393,14 @@ async def answered(ip: str, port: int) -> Answer:
     family = socket.AF_INET6 if ":" in ip else socket.AF_INET
     with trio.socket.socket(family, socket.SOCK_STREAM) as sock:
         try:
-            # An isolated container admits this probe as it admits health checks.
+            # Mark the probe as a health check, so that network policy lets it reach an isolated container.
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_PRIORITY, names.HEALTH_CHECK_PRIORITY)
             with trio.fail_after(ANSWER_S):
                 await sock.connect((ip, port or packetwatch.PROBE_PORT))
         except ConnectionRefusedError:
             return "refused" if port else "answered"
         except trio.TooSlowError:
-            # Without a port, silence proves nothing: the container may have a firewall.
+            # If no port was requested, a timeout proves nothing: a firewall may block our default port.
             return "silent" if port else ""
         except OSError:
             return "unreachable"

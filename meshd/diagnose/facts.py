@@ -10,7 +10,8 @@ from typing import Annotated, Literal
 
 import msgspec
 
-# "out": a backend that gets no new connections. "warn": a problem that does not stop the traced packets.
+# The outcome of a diagnosis step. "out" marks a service backend that gets no new connections, and "warn" a
+# problem that does not stop the traced packets.
 State = Literal["ok", "wrong", "unknown", "out", "warn"]
 HexId = Annotated[str, msgspec.Meta(pattern=r"^([0-9a-f]{32})?$")]
 
@@ -75,7 +76,7 @@ class Interface(msgspec.Struct, frozen=True):
 
 
 class Rule(msgspec.Struct, frozen=True):
-    """A firewall rule, or a chain's policy if ``handle`` is 0.
+    """A firewall rule, or a chain's default policy if ``handle`` is 0.
 
     For iptables-legacy, ``family`` is the name of the program and ``handle`` is the rule's number.
     """
@@ -154,19 +155,23 @@ class Route(msgspec.Struct, frozen=True):
 class Survey(msgspec.Struct, frozen=True):
     """What one network namespace, a host's or a container's, does with the path's packets."""
 
-    # Devices by role. A host has "underlay", "tunnel", "vxlan", "bridge" and "uplink", and per local end
-    # "port ID" (the veth's host end) and "interface ID". A container has "interface".
+    # The devices on the path, by role. A host's roles are "underlay" (NIC to other hosts), "tunnel"
+    # (WireGuard), "vxlan", "bridge" and "uplink" (NIC to an outside target). A local endpoint adds "port ID"
+    # and "interface ID", the host's and the container's end of its veth. A container has only "interface".
     devices: dict[str, Device] = {}
-    # Routes by kind of traffic. A host has "tunnel" and "control" to the other host, and "out" and "back" for
-    # forwarded packets, "to ID" for its own packets to a local end, and "relay" for DNS queries.
-    # A container has "out".
+    # The route of each kind of traffic. On a host: "tunnel" (VXLAN or WireGuard) and "control" (the daemons'
+    # TCP) to the other host; "out" and "back" for forwarded probes and replies; "to ID" from the host to a
+    # local endpoint; "relay" for relayed DNS queries. In a container: "out", to the other end of the path.
     routes: dict[str, Route] = {}
     counters: dict[str, int] = {}  # the kernel's error counters that rose during the probes, by nstat's names
-    legacy: tuple[Rule, ...] = ()  # iptables-legacy rules that dropped packets meanwhile, busiest first
+    # iptables-legacy rules that dropped packets during the probes, those with the most drops first.
+    legacy: tuple[Rule, ...] = ()
     settings: dict[str, int] = {}  # sysctls, by name
     enable_forwarding: str = ""  # the command that turns IP forwarding on, if it is off
     listeners: tuple[str, ...] | None = None  # in a container only: the addresses that listen on the port
-    seen: dict[str, Seen] = {}  # in a container only: what happened to the flows "out", "in" and "arp"
+    # Containers only: what happened to the packets sent ("out"), the packets received ("in"), and ARP
+    # ("arp").
+    seen: dict[str, Seen] = {}
 
 
 class Facts(msgspec.Struct, frozen=True):
@@ -224,7 +229,7 @@ class Underlay(msgspec.Struct, frozen=True):
     """What a host has published about its connection to the other hosts."""
 
     address: str = ""
-    mac: str = ""  # the permanent address of its NIC; a bond or bridge may use another
+    mac: str = ""  # the NIC's permanent MAC; in a bond or bridge, the NIC may use a different MAC
     vxlan_port: int = 0
 
 
@@ -250,11 +255,10 @@ class Path(msgspec.Struct, frozen=True):
     relayed: frozenset[str] = frozenset()  # the hosts that could be queried only through a third host
     inside: Mapping[str, Survey] = {}  # surveys of the containers that meshctl could enter, by endpoint id
     udp: bool = False
-    # The addresses and ports to which the source's host redirects the probes: backends, or its name server.
+    # The (address, port) pairs to which the source's host DNATs the probes: a service's backends, or meshd's
+    # name server.
     translated: tuple[tuple[str, int], ...] = ()
-    upstream: tuple[
-        str, ...
-    ] = ()  # the resolvers to which that host relays the probes, if they are DNS queries
+    upstream: tuple[str, ...] = ()  # for DNS probes, the resolvers to which the source's host relays them
 
     def of(self, end: End) -> Facts:
         """Return the facts from an end's host, or empty facts if it did not answer."""
@@ -270,7 +274,7 @@ class Path(msgspec.Struct, frozen=True):
         return self.of(end).seen.get(flow, Seen())
 
     def address_of(self, end: End) -> str:
-        """Return an end's address with its prefix length, or "" if it is not in FROM's subnet."""
+        """Return an end's address with its prefix length, or "" if it is not in the source's subnet."""
         within = self.subnet and end.ip and ip_address(end.ip) in ip_network(self.subnet)
         return f"{end.ip}/{self.subnet.partition('/')[2]}" if within else ""
 
@@ -280,7 +284,7 @@ class Path(msgspec.Struct, frozen=True):
 
     @property
     def service(self) -> str:
-        """The probed port, as a verdict names it."""
+        """The probed port as text for messages, such as "port 80" or "UDP port 53"."""
         return f"{'UDP ' * self.udp}port {self.port}"
 
     def devices(self) -> Iterator[tuple[str, Device]]:

@@ -1,7 +1,7 @@
-"""The checks of `meshctl doctor` that ask the kernel about this host's way to its own containers.
+"""The checks of `meshctl doctor` that ask the kernel whether this host can reach its own containers.
 
-They find what `trace` would find on this host, without probes: a route that leads past a network's bridge, a
-bridge port that does not forward, and a rate limit on the interface to the other hosts.
+They send no probes. They report a route that bypasses a network's bridge, a bridge port that does not
+forward, and a rate limit on the interface to the other hosts.
 """
 
 import itertools
@@ -23,7 +23,7 @@ from meshd.runtime.hooks import WARN, Finding
 
 log = structlog.get_logger("meshd.trace")
 
-ENDPOINTS_MAX = 32  # each costs several netlink requests
+ENDPOINTS_MAX = 32  # the most endpoints to check; each costs several netlink requests
 FINDINGS_MAX = 3
 OWN_DEVICE = re.compile(r"m[a-z][0-9a-f]{8}")
 
@@ -44,7 +44,7 @@ async def findings(cluster: Cluster) -> list[Finding]:
         found = await cluster.reconciler.in_kernel_thread(
             survey.survey, devices, packets, survey.Counters({}, {}, {})
         )
-    except Exception:  # as in evidence.examine; the other checks are still useful
+    except Exception:  # pyroute2 may fail on a newer kernel's messages; doctor's other checks still run
         log.exception("survey failed")
         return []
     host = Place(cluster.host_name(cluster.me))
@@ -74,6 +74,6 @@ def _faults(cluster: Cluster, host: Place, found: Survey, port: str, endpoint: E
         subnets = [
             each.network for each in map(ip_interface, bridge.addresses) if ip_address(ip) in each.network
         ]
-        # Without an address on the bridge, as on an internal network, the host is not meant to reach it.
+        # If the bridge has no address, as on an internal network, the host needs no route to the container.
         if route is not None and subnets and not OWN_DEVICE.fullmatch(route.device):
             yield from causes.past_bridge(host, route, bridge, str(subnets[0]), network.name)

@@ -24,7 +24,8 @@ from meshd.model import text_ip
 
 # How long packets are watched. meshctl sends a probe every 0.1 s, but ARP is repeated only every second.
 WATCH_S = 1.1
-# The nftables table's name differs from the daemon's, because an endpoint can be in the host's namespace.
+# Name prefix of the nftables tables that trace packets. It differs from the daemon's prefix, because an
+# endpoint can be in the host's namespace, where the daemon traces packets too.
 TABLE = "meshctl"
 
 
@@ -52,7 +53,7 @@ def examine(asked: Inquiry) -> Survey:
     before, echoes = survey.read_counters(), OwnEvents()
     with closing(Firewall(echoes)) as firewall:
         watch = packetwatch.PacketWatch(firewall, echoes, TABLE)
-        with suppress(KernelError):  # the other evidence is useful without a watch
+        with suppress(KernelError):  # routes and counters are useful even if packets cannot be traced
             watch.begin("", flows, [device])
         try:
             time.sleep(WATCH_S)
@@ -73,7 +74,7 @@ def examine(asked: Inquiry) -> Survey:
 
 
 def from_sight(sight: packetwatch.FlowTrace) -> Seen:
-    """Convert a watch's result to the form in which it is sent."""
+    """Convert the result of tracing one flow to ``Seen``, the type that is sent as JSON."""
     fields = sight._asdict()
     rules = {name: fields[name]._asdict() for name in ("dropped_by", "changed_by") if fields[name]}
     return msgspec.convert(fields | rules, Seen)

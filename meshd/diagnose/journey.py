@@ -1,12 +1,12 @@
 """Follows the probes along a path, finds the leg on which they disappear, and looks for the cause there.
 
-No I/O. Between two hosts, a probe passes these points, whose names are the stages of the packet watch:
+No I/O. Between two hosts, a probe passes these stages (netfilter hooks, see kernel/firewall/packetwatch.py):
 
     container, port_in, port_out | sent, leaves | arrives, taken | port_in, port_out, container
           sender's bridge          VXLAN packet, on both hosts         receiver's bridge
 
-Each leg yields its possible causes, the most specific first. A leg that finds none yields an "unknown" step
-that says where the probes were last seen.
+The method for each leg yields the possible causes, the most specific first. If it finds none, it yields an
+"unknown" step that says where the probes were last seen.
 """
 
 import itertools
@@ -19,7 +19,7 @@ from meshd.diagnose.causes import Place, Traffic
 from meshd.diagnose.facts import Device, End, Path, Route, Seen, Step, Survey, Underlay
 
 LOST = "last seen"
-"""The name of a step that locates the loss without naming its cause."""
+"""The name of the diagnosis step that says where the probes disappeared when the cause is unknown."""
 
 DNS_PORT = 53
 NOT_OUTPUT, NOT_INPUT = ("INPUT", "FORWARD", "PREROUTING"), ("OUTPUT", "FORWARD", "POSTROUTING")
@@ -50,7 +50,7 @@ def follow_outside(path: Path) -> Iterator[Step]:
 
 
 def follow_translated(path: Path) -> Iterator[Step]:
-    """Follow probes that the source's host redirects (``Path.translated``), up to the first fault."""
+    """Follow probes to a service or meshd's name server, which the host DNATs, up to the first fault."""
     return first(_Journey(path, path.source, path.target, "out").to_translated())
 
 
@@ -90,14 +90,14 @@ def port_options(path: Path) -> tuple[object, ...]:
 
 def trace_there(path: Path, end: End) -> str:
     """Say how to trace the same path on ``end``'s host, where meshctl can enter that container."""
-    # Only an address selects IPv6, and only an id is unique among replicas and networks.
+    # Name endpoints by id, because replicas share a name. To trace IPv6, the target must be given by address.
     to = path.target.ip if ":" in path.target.ip else path.target.id[:12] or path.target.ip
     port = port_options(path)
     return f"as root on {end.host_name}: {shell.meshctl('trace', path.source.id[:12], to, *port)}"
 
 
 def look_inside(path: Path, end: End, detail: str) -> Step:
-    """Report a fault in a container that could not be entered, or whose survey shows nothing."""
+    """Report that the fault is somewhere inside ``end``'s container, and tell the user how to look for it."""
     remedy = f"look at the firewall, routes and neighbour entries in {end.name}"
     if end.id not in path.inside:
         remedy += f"; this command inspects them, {trace_there(path, end)}"
@@ -117,7 +117,7 @@ class _Journey:
         self.left, self.came = (path.seen(end, f"{direction}_bare") for end in (sender, receiver))
 
     def between_endpoints(self) -> Iterator[Step]:
-        """Yield the steps of all legs."""
+        """Yield the diagnosis steps for the whole way from the sending container to the receiving one."""
         path = self.path
         yield from self._out_of_container()
         yield from causes.dropped(self.near, self.left, self.what, self.traffic)
@@ -136,10 +136,11 @@ class _Journey:
         yield from self._into_container()
 
     def _onto_lan(self) -> Iterator[Step]:
-        """Say how far probes on a macvlan or ipvlan network were seen, since they bypass the host's hooks."""
+        """Report where macvlan or ipvlan probes were last seen. They bypass the host's IP firewall hooks."""
         path, sender, receiver = self.path, self.sender, self.receiver
         inside = path.inside.get(sender.id)
-        yield from causes.dropped(self.far, self.came, self.what, self.traffic)  # at the NIC's ingress hook
+        # The receiving host can still drop the probes at its NIC's ingress hook.
+        yield from causes.dropped(self.far, self.came, self.what, self.traffic)
         if inside is None or receiver.id in path.inside or inside.seen.get("in", Seen()).stages:
             return
         route = inside.routes.get("out")
@@ -185,7 +186,7 @@ class _Journey:
 
     @property
     def _expected(self) -> bool:
-        """Whether the sending container had a reason to send probes or answers."""
+        """Whether the sender should have sent packets: meshctl's probes, or replies to probes it got."""
         if self.direction == "out":
             return self.path.reply is not None
         return not self.path.udp and "port_out" in self.path.seen(self.sender, "out_bare").stages
@@ -229,7 +230,9 @@ class _Journey:
         ):
             yield self._wrong_gateway(route, device)
         name = "the gateway" if route.gateway else self.receiver.name
-        if path.routed or route.neighbour == "permanent":  # an ipvlan has its parent's MAC
+        # On a LAN, a learned entry may rightly differ from the endpoint's MAC: an ipvlan uses its parent's
+        # MAC.
+        if path.routed or route.neighbour == "permanent":
             yield from causes.wrong_neighbour(place, route, name, self._next_hop_mac())
 
     def _wrong_gateway(self, route: Route, device: Device) -> Step:
@@ -280,7 +283,7 @@ class _Journey:
         yield from causes.no_route(place, inside.routes.get("out"))
 
     def _silent_container(self, port: Device) -> Iterator[Step]:
-        """Describe a container that sends nothing, as closely as its host can tell."""
+        """Report a container that sends no packets, with the likeliest cause that its host can see."""
         path, sender, name = self.path, self.sender, self.sender.name
         device = self.here.devices.get(f"interface {sender.id}", Device(""))
         if port.xdp or device.xdp or port.filters:
@@ -330,9 +333,9 @@ class _Journey:
         seen = inside.seen.get("in", Seen())
         traffic = self.traffic
         yield from causes.dropped(place, seen, what, traffic)
-        # If the source is on another host, only the survey inside the container has seen the answers.
+        # If the source is remote, this host sent the probes for it, and replies show only in the container.
         answered |= path.reply is None and "leaves" in inside.seen.get("out", Seen()).stages
-        # A refusal may be a firewall's, or come from the port to which a NAT rule leads.
+        # A container that replied is fine, unless it refused: a firewall or NAT rule may have caused that.
         if answered and (path.reply or path.of(receiver)).answer != "refused":
             return
         yield from causes.changed(place, seen, what, traffic)
@@ -342,7 +345,9 @@ class _Journey:
                 yield from causes.no_route(place, inside.routes.get("out"))
                 yield from causes.misrouted(place, inside.routes.get("out"))
             elif (back := inside.routes.get("out")) is not None and back.kind == "local":
-                yield from causes.misrouted(place, back)  # the kernel drops packets from its own addresses
+                # The receiver has the sender's address too, and the kernel drops packets from a local
+                # address.
+                yield from causes.misrouted(place, back)
             yield from causes.reverse_path(place, inside, seen, what)
             yield from causes.legacy(place, inside, what, traffic, *NOT_INPUT)
         if "port_out" in self.came.stages and "arrives" not in seen.stages:
@@ -368,7 +373,7 @@ class _Journey:
         if "arrives" in seen.stages:  # br_netfilter shows bridged packets to the IP firewall
             yield from causes.legacy(place, survey, self.what, self.traffic, "INPUT", "OUTPUT")
             yield from causes.conntrack(place, survey)
-            if "routed" not in seen.stages:  # the host routes the traffic of a service's backends
+            if "routed" not in seen.stages:  # a service backend's traffic is routed, so it needs forwarding
                 yield from _not_forwarding(place, survey, survey.devices.get("bridge"), end, self.what)
         yield _lost(place, f"{self.what} enter the bridge on {place} and do not leave it")
 
@@ -392,7 +397,7 @@ class _Journey:
         yield from self.between_hosts(flow, vxlan, self.what, "" if path.wireguard_port else "tunnel")
 
     def between_hosts(self, flow: str, traffic: Traffic, what: str, route: str) -> Iterator[Step]:
-        """Follow UDP packets between the hosts. ``route`` is their key in Survey.routes, or ""."""
+        """Follow UDP packets between the hosts. ``route`` is their route's key in Survey.routes, or ""."""
         path, near, far, port = self.path, self.near, self.far, traffic.label
         left, came = path.seen(self.sender, flow), path.seen(self.receiver, flow)
         yield from causes.dropped(near, left, what, traffic)
@@ -466,7 +471,8 @@ class _Journey:
         if connected and (route.device, route.gateway) == (control.device, control.gateway):
             yield from causes.traffic_control(near, [device], what)
             return
-        # A detour on the usual interface may be intended, and the other host may simply be off.
+        # Blame the route only with further evidence. A gateway on the usual interface may be intended, and
+        # the other host may simply be off.
         elsewhere = route.kind == "local" or (device is not None and route.device != device.name)
         if route.neighbour == "failed" or elsewhere or path.told(self.receiver):
             yield from causes.misrouted(near, route)
@@ -503,7 +509,7 @@ class _Journey:
             yield Step(
                 "neighbour", "wrong", f"{detail}: another machine uses the same address", near.host, remedy
             )
-        else:  # a bond, a bridge or proxy ARP also explains the difference
+        else:  # the MACs can also differ because of a bond, a bridge or proxy ARP
             detail += f": another machine may use the same address, or else no daemon answers on {far}"
             yield Step(
                 "neighbour",
@@ -578,7 +584,7 @@ class _Journey:
                 yield from causes.link_down(near, survey.devices.get("underlay"), UNDERLAY)
             yield from causes.no_route(near, route)
         if seen.change == "notrack" and causes.OWN_TABLE.search(seen.dropped):
-            # meshd drops the packets because they cannot be masqueraded.
+            # Blame the notrack rule: meshd drops untracked packets because it cannot masquerade them.
             yield from causes.changed(near, seen, what, self.traffic, "notrack")
         yield from causes.dropped(near, seen, what, self.traffic)
         own = self.path.underlays.get(self.sender.host, Underlay()).address
@@ -648,7 +654,7 @@ class _Journey:
         yield _lost(near, detail, f"look beyond {near}, starting there with: {shell.command('ping', target)}")
 
     def to_translated(self) -> Iterator[Step]:
-        """Look for the fault in the source container and on its host, which redirects the probes."""
+        """Look for faults in the source container and on its host, for probes that the host DNATs."""
         path, host, what, traffic, seen = self.path, self.near, self.what, self.traffic, self.left
         place, inside = Place.of(self.sender), path.inside.get(self.sender.id, Survey())
         out, device = inside.seen.get("out", Seen()), inside.devices.get("interface")
@@ -666,7 +672,7 @@ class _Journey:
         yield from causes.changed(host, seen, what, traffic, "notrack")
         yield from causes.dropped(host, seen, what, traffic)
         if "arrives" in seen.stages and not seen.stages & {"leaves", "taken"}:
-            if not path.udp:  # the host answers DNS queries itself
+            if not path.udp:  # UDP probes here are DNS queries, which the host answers and never forwards
                 yield from _not_forwarding(
                     host, self.here, self.here.devices.get("bridge"), self.sender, what
                 )
@@ -717,7 +723,7 @@ class _Journey:
         return causes.past_bridge(Place(end.host_name), route, bridge, path.subnet, path.network)
 
     def from_outside(self) -> Iterator[Step]:
-        """Follow the answers through the host to the container."""
+        """Follow the replies from outside the cluster through the host to the container."""
         host, survey, seen, what = self.far, self.there, self.came, self.what
         route, out = survey.routes.get("back"), survey.routes.get("out")
         if out is not None and out.kind != "local":

@@ -1,4 +1,4 @@
-"""The checks of `meshctl doctor` for Kubernetes nodes. Clusters without pods or a pod network get none."""
+"""The checks of `meshctl doctor` for Kubernetes nodes. Skipped if there are no pods and no pod network."""
 
 import os
 from collections.abc import Iterator, Sequence
@@ -45,7 +45,7 @@ def checks(cluster: Cluster) -> Iterator[Check]:
 
 
 def _ordinary_networks_with_pods(tables: Tables) -> list[str]:
-    """Name the networks that lack --kubernetes but are the primary network of a pod on this host."""
+    """List the networks that were created without --kubernetes but are a local pod's primary network."""
     local = (tables.endpoints[id_] for id_ in tables.endpoints.of(tables.me))
     used = {endpoint.network for endpoint in local if pods.is_primary(endpoint)}
     networks = (tables.networks[id_] for id_ in used & tables.networks.keys())

@@ -19,7 +19,7 @@ from meshd.diagnose.facts import Device, End, Path, Seen, Silence, State, Step, 
 from meshd.plan.tunnel import ENABLE_IPV6
 
 AWAY = ("left", "forgotten")
-ACCEPTS = "nft accepts "  # how a row begins that is about accept rules in another firewall's chain
+ACCEPTS = "nft accepts "  # prefix of the Facts.rows entries about meshd's accept rules in other firewalls
 LOSS_MIN = 2  # a single lost probe may be chance
 RULED_OUT = {
     "interface": "the containers' interfaces",
@@ -27,7 +27,7 @@ RULED_OUT = {
     "kernel": "meshd's devices and entries",
     "mtu": "the path MTU",
 }
-"""The cause that each step rules out when it passes, worded for the verdict."""
+"""For each step's name, the text that the verdict lists under "ruled out" if that step has passed."""
 
 
 def judge(path: Path) -> Verdict:
@@ -61,16 +61,16 @@ def judge(path: Path) -> Verdict:
 
 
 def judge_translated(path: Path) -> list[Step]:
-    """Return the faults on the way to an address that the source's host redirects."""
+    """Return the faults on the way to an address that the source's host DNATs, such as a service's."""
     steps = [*_interface(path, path.source), *_devices(path), *journey.follow_translated(path)]
     return [step for step in steps if step.state == "wrong"]
 
 
 def judge_hosts(path: Path, rtt_ms: float | None, *, endpoint: bool) -> Verdict:
-    """Judge the path between two hosts.
+    """Judge the path between two hosts, for `meshctl ping`.
 
-    With ``endpoint``, also judge whether TO answers its own host. Otherwise the ends are only sample
-    endpoints, and the steps name their hosts instead.
+    ``endpoint`` means that the user named an endpoint; then also check that it answers its own host.
+    Otherwise the path's endpoints were picked only to test the tunnel, and the steps show their hosts' names.
     """
     if not endpoint:
         ends = (path.source, path.target)
@@ -196,7 +196,10 @@ def _shaping(path: Path) -> Iterator[Step]:
 
 
 def _delivered(path: Path) -> bool:
-    """Return whether unanswered UDP probes reached the target's socket or, if that is unseen, its port."""
+    """Return whether the target received the UDP probes, although it sent no reply.
+
+    If its container was not inspected, it is enough that the probes reached the container's bridge port.
+    """
     if not path.udp or path.reply is None or path.reply.answer != "silent" or not path.reply.other:
         return False
     if path.reply.full is False or path.reply.lossy or path.seen(path.target, "back_bare").stages:
@@ -208,7 +211,7 @@ def _delivered(path: Path) -> bool:
 
 
 def _narrow_prefix(path: Path, end: End, device: Device) -> str:
-    """Return an end's address if its prefix no longer covers the other end, or else ""."""
+    """Return the interface's address/prefix if that subnet wrongly excludes the other end, or else ""."""
     other = path.target if end is path.source else path.source
     peer = other.ip if other.host else path.gateway
     if not path.address_of(end) or not peer or ip_address(peer) not in ip_network(path.subnet):
@@ -226,7 +229,8 @@ def _restore(path: Path, end: End, device: str) -> list[str]:
     commands = [
         shell.command("ip", "address", "replace", address, "dev", device, *["nodad"] * (":" in address))
     ]
-    if path.gateway:  # the container's default route may belong to another of its networks
+    # Adding the route may fail harmlessly: another of the container's networks may provide the default route.
+    if path.gateway:
         commands.append(
             f"({shell.command('ip', 'route', 'add', 'default', 'via', path.gateway, 'dev', device)} || true)"
         )
@@ -300,7 +304,7 @@ def _rows(path: Path) -> Iterator[Step]:
 
 
 def _accepts(path: Path) -> Iterator[Step]:
-    """Report a foreign chain that lacks meshd's accept rules, if the probes disappeared on its host."""
+    """Report that another firewall's chain lacks meshd's accept rules, on a host that may drop the probes."""
     other_family = r"chain ip(tables-legacy)? " if ":" in path.source.ip else r"chain ip6"
     for end in (path.source, path.target):
         came = [path.seen(end, flow).stages for flow in ("out_bare", "back_bare")]
@@ -412,7 +416,7 @@ def _widths(path: Path) -> Iterator[Step]:
 
 
 def _small_bursts(path: Path) -> Iterator[Step]:
-    """Report a tbf qdisc that drops packets larger than its burst, which looks like a narrow path.
+    """Report a tbf qdisc that drops packets larger than its burst size, which looks like a low path MTU.
 
     Other qdiscs are not blamed, because a busy uplink drops some packets of any size.
     """
@@ -421,7 +425,7 @@ def _small_bursts(path: Path) -> Iterator[Step]:
 
 
 def _rate_limited(path: Path) -> list[tuple[Place, Device]]:
-    """Return the hosts whose interface to the other hosts has a tbf qdisc, each with that interface."""
+    """Return (host, NIC) for each host that has a tbf qdisc on its NIC to the other hosts."""
     uplinks = [(end, path.survey(end).devices.get("underlay")) for end in (path.source, path.target)]
     return [(Place(end.host_name), each) for end, each in uplinks if each and each.root_qdisc == "tbf"]
 
@@ -433,7 +437,7 @@ def _checksums(path: Path) -> Iterator[Step]:
 
 
 def _service(path: Path) -> Iterator[Step]:
-    """Judge the target's response to the source's probes or, if there were none, to its own host's."""
+    """Judge how the target answered the source's probes. If the source sent none, use the host's probe."""
     end, reply = path.target, path.reply
     answer = path.of(end).answer if reply is None else reply.answer
     listeners = path.inside.get(end.id, Survey()).listeners
@@ -443,7 +447,7 @@ def _service(path: Path) -> Iterator[Step]:
     everywhere = {end.ip, "*", "::" if ":" in end.ip else "0.0.0.0"}
     listens = everywhere.intersection(listeners or ()) or path.of(end).answer == "answered"
     if path.port and answer == "refused" and end.id and reply is not None and not reached:
-        return  # something on the way has refused
+        return  # the probes never reached the target, so the refusal came from elsewhere
     if path.port and answer == "refused" and end.id and listens:
         what = (
             f"a service listens on {path.service} of {end.name}, but a firewall or NAT rule in {end.name} "

@@ -11,7 +11,7 @@ from meshd.runtime.cluster import Cluster
 
 
 async def ends(cluster: Cluster, source: str, target: str) -> Ends:
-    """Resolve the two ends of a trace. The MTU is tested with pings, so it is 0 if no rule allows them."""
+    """Resolve a trace's two ends. If the policy denies pings, set ``mtu`` to 0, which skips the MTU test."""
     found = await services.ends(cluster, source, target)
     ping = _judge(cluster, found, 0)
     return msgspec.structs.replace(found, mtu=0) if ping is not None and ping.remedy else found

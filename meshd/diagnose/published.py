@@ -1,7 +1,7 @@
-"""Continues a trace on a member, when the target is a TCP port at that member's address.
+"""Extends a trace whose target is a TCP port at a cluster host's own address, such as a published port.
 
-The source's host sees such a path end at its uplink. If it finds no fault, the member watches the probes
-arrive, and then examines the containers to which it forwards the port.
+The source's host can follow the probes only as far as its own NIC. If it finds no fault, the target host
+traces the arriving probes, and then the containers behind the port are examined.
 """
 
 import socket
@@ -24,7 +24,7 @@ from meshd.services.table import ServiceTable
 
 LISTED_MAX = 10  # published ports listed in a verdict
 EXAMINED_MAX = 3  # backends examined for a service
-UNEXPLAINED = ("port", "reply")  # steps that fail on the source's host when the cause lies beyond it
+UNEXPLAINED = ("port", "reply")  # names of failed steps that show only a symptom, not its cause
 
 
 class _Publisher(NamedTuple):
@@ -33,7 +33,7 @@ class _Publisher(NamedTuple):
     name: str
     endpoints: list[EndpointId]  # the containers that get new connections
     port: int  # the port in those containers
-    inspect: str  # the command that shows the publisher
+    inspect: str  # the `meshctl ... inspect` command for this endpoint or service, suggested as a remedy
 
 
 async def diagnose(cluster: Cluster, request: TraceRequest) -> Verdict:
@@ -97,7 +97,7 @@ async def diagnose(cluster: Cluster, request: TraceRequest) -> Verdict:
 
 
 def _member_at(cluster: Cluster, address: str, source: End) -> tuple[HostId, str] | None:
-    """Find the member that has ``address``, and the address from which it sees the source connect."""
+    """Return the host that has ``address``, and the probes' source address as it sees them (after NAT)."""
 
     def addresses(host: HostId) -> list[str]:
         facts, member = cluster.hosts.get(host), cluster.members.get(host)
@@ -120,7 +120,7 @@ def _member_at(cluster: Cluster, address: str, source: End) -> tuple[HostId, str
 def _publisher(
     cluster: Cluster, host: HostId, address: str, port: int
 ) -> tuple[_Publisher | None, list[str]]:
-    """Find the publisher of a TCP port at a host's address. Also list all ports published on that host."""
+    """Find the endpoint or service that publishes a TCP port, and list all published ports of ``host``."""
     ip = ip_address(address)
     wanted = Publication(ip.version, ip.packed, port, port, 1, socket.IPPROTO_TCP)
     found, listed = None, []
@@ -152,11 +152,11 @@ def _arrivals(facts: Facts) -> Seen:
 
 
 def _host_faults(place: Place, facts: Facts, what: str, port: int, *, published: bool) -> Iterator[Step]:
-    """Name the rule or setting that stops the probes on the member."""
+    """Report the firewall rule or setting that stops the probes on the target host."""
     seen, survey = _arrivals(facts), facts.survey or Survey()
     label = f"TCP port {port}"
     traffic = Traffic(label, f"tcp dport {port}", f"-p tcp --dport {port}")
-    if published:  # otherwise another program's DNAT rule may be the port's intended use
+    if published:  # if meshd does not publish the port, another program's DNAT rule for it is no fault
         yield from causes.changed(place, seen, what, traffic)
     if "routed" in seen.stages:  # the destination port has been translated by now
         original = f"meta l4proto tcp ct original proto-dst {port}"
@@ -175,7 +175,7 @@ def _host_faults(place: Place, facts: Facts, what: str, port: int, *, published:
 async def _container_faults(
     cluster: Cluster, publisher: _Publisher, address: str, mapping: str
 ) -> list[Step]:
-    """Return the first fault that the publisher's containers show to their own hosts."""
+    """Have each container behind the port probed by its own host, and return the first fault found."""
     for id_ in publisher.endpoints[:EXAMINED_MAX]:
         if id_ not in cluster.endpoints:
             continue
@@ -184,13 +184,13 @@ async def _container_faults(
             if step.state == "wrong" and step.step == "port":
                 remedy = f"if the container uses another port, publish that one; otherwise {step.remedy}"
                 return [Step("port", "wrong", f"{mapping}, but {step.detail}", step.host, remedy)]
-            if step.state == "wrong" and step.step != "daemon":  # traffic flows without the daemon
+            if step.state == "wrong" and step.step != "daemon":  # a stopped daemon does not block traffic
                 return [step]
     return []
 
 
 def _unexplained(published: Step, facts: Facts | Silence, symptom: str, client: str) -> Step:
-    """Describe a failure for which the member's evidence names no cause."""
+    """Describe a failed connection for which the target host's evidence shows no cause."""
     host, remedy = published.host, f"on {published.host}: meshctl status; meshctl diff; nft list ruleset"
     seen = _arrivals(facts) if isinstance(facts, Facts) else Seen()
     if isinstance(facts, Silence):

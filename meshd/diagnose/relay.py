@@ -1,7 +1,7 @@
-"""Queries the two hosts of a path, through a third host if the direct connection is broken too.
+"""Queries the two hosts of a path, through a third host if one of them cannot be reached directly.
 
-A fault between two hosts often blocks their daemons' connection as well, and then only the other host's
-evidence can name it.
+A fault between two hosts often blocks the connection between their daemons as well. Finding the cause may
+still need evidence from the unreachable host.
 """
 
 from collections.abc import Iterable, Mapping
@@ -27,7 +27,7 @@ RELAYS_TRIED = 3
 
 
 class Relayed(msgspec.Struct, frozen=True):
-    """A query about a path, for another host. Without a name, it only asks whether that host is reachable."""
+    """A query that the receiver passes on to ``host``. If ``name`` is "", it only tests the connection."""
 
     host: HexId
     name: Literal["", "path-begin", "path-look", "path-end", "path-examine"] = ""
@@ -48,9 +48,10 @@ class Hosts:
     async def ask(
         self, name: str, asked: Question | Mapping[str, Question], shape: type[T], *, required: bool = False
     ) -> dict[str, T]:
-        """Query the hosts concurrently, with one question or each with its own, and return the answers.
+        """Send the query ``name`` to all hosts concurrently, and return the answers by host.
 
-        A host that fails a ``required`` query counts as silent from then on.
+        ``asked`` is one question for all, or one per host. A host that fails a ``required`` query is added to
+        ``silent`` and not asked again.
         """
         found: dict[str, T] = {}
 
@@ -135,7 +136,7 @@ async def _closed(cluster: Cluster, host: HostId) -> Silence | None:
 
 
 def _hung(cluster: Cluster, host: HostId) -> Silence:
-    """Describe a host whose daemon's port accepts a connection, on which no answer follows."""
+    """Describe a host whose daemon accepts TCP connections but does not answer queries."""
     name = cluster.host_name(host)
     why = (
         f"{name} accepts TCP connections to meshd's port, but meshd does not answer: "

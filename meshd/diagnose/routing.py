@@ -1,7 +1,8 @@
 """Asks the kernel how it routes a packet, and finds the route, rule and neighbour entry that decide it.
 
-All calls block. ``ip`` is a pyroute2.IPRoute. The two route requests are packed here, because pyroute2 can
-neither name a port in a look-up nor have the kernel filter a dump, which a router's full table requires.
+All calls block. ``ip`` is a pyroute2.IPRoute. Route requests are packed by hand, for two reasons. pyroute2
+cannot put a port in a route look-up. It also cannot make the kernel filter a route dump, and a router's full
+routing table is too large to read unfiltered.
 """
 
 import errno
@@ -23,11 +24,11 @@ RTA_DST, RTA_SRC, RTA_IIF, RTA_MARK, RTA_IP_PROTO, RTA_DPORT = 1, 2, 3, 16, 27, 
 RTMSG = struct.Struct(
     "=8BI"
 )  # family, destination and source lengths, tos, table, protocol, scope, type, flags
-RTM_F_FIB_MATCH = 0x2000  # return the matching route instead of the resolved one
-RTM_F_LOOKUP_TABLE = 0x1000  # report the route's table; IPv6 always does, and rejects this flag
+RTM_F_FIB_MATCH = 0x2000  # return the routing table entry that matched, like `ip route get fibmatch`
+RTM_F_LOOKUP_TABLE = 0x1000  # report the route's table; IPv4 only, as IPv6 does so anyway and rejects it
 MAIN, LOCAL = 254, 255
 RTN_LOCAL = 2
-REJECTS = {6: "blackhole", 7: "unreachable", 8: "prohibit"}  # the same numbers for routes and rule actions
+REJECTS = {6: "blackhole", 7: "unreachable", 8: "prohibit"}  # RTN_* and FR_ACT_* use the same numbers
 REJECT_BY_ERRNO = {errno.EINVAL: 6, errno.EHOSTUNREACH: 7, errno.EACCES: 8}
 FR_ACT_TO_TBL, FIB_RULE_INVERT = 1, 2
 NUD_INCOMPLETE, NUD_FAILED, NUD_PERMANENT = 0x01, 0x20, 0x80
@@ -39,7 +40,7 @@ class Packet(NamedTuple):
     destination: str
     source: str = ""
     arrives_on: str = ""  # the input interface of a forwarded packet; "" for a local one
-    protocol: int = 0  # 0 for a ping
+    protocol: int = 0  # the IP protocol number; 0 stands for ICMP or ICMPv6
     port: int = 0  # destination port
     mark: int = 0
 

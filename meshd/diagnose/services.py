@@ -16,7 +16,7 @@ from meshd.services import health, spec
 from meshd.services.table import Backend, ServiceId, ServiceTable
 
 LISTED_MAX = 20  # backends listed by name; the rest are only counted
-TRACED_MAX = 3  # backends whose path is examined unless the probe succeeded
+TRACED_MAX = 3  # if the service does not answer, examine the paths to at most this many backends
 
 
 class _Found(NamedTuple):
@@ -27,7 +27,7 @@ class _Found(NamedTuple):
 
 
 async def ends(cluster: Cluster, source: str, target: str) -> Ends:
-    """Resolve the two ends of a trace. As in DNS, a service takes precedence over an endpoint."""
+    """Resolve a trace's two ends. If a service and an endpoint share a name, the service wins, as in DNS."""
     found = await _find(cluster, source, target)
     if found is None:
         return await trace.ends(cluster, source, target)
@@ -93,7 +93,7 @@ async def diagnose(cluster: Cluster, request: TraceRequest) -> Verdict:
 
 
 def _with_mapping(step: Step, service: Service, port: int, target: int, name: str) -> Step:
-    """Extend the report of a backend's closed port, since the service may name the wrong port."""
+    """Add a hint to a "backend port is closed" step: the service may forward to the wrong port."""
     ports = []  # the suggested command repeats every port, because --port replaces the whole list
     for each in spec.port_maps(service.ports):
         to = "PORT" if (each.port, each.protocol) == (port, "tcp") else each.target

@@ -23,7 +23,7 @@ TC_H_ROOT, TC_H_INGRESS = 0xFFFFFFFF, 0xFFFFFFF1
 STATISTICS = Path("/proc/thread-self/net")
 
 UPLINK = "the uplink"
-"""A placeholder for Packet.arrives_on: the reply arrives on the interface that the "out" packet leaves by."""
+"""A value for Packet.arrives_on that means "the interface through which the probes left this host"."""
 
 ERRORS = re.compile(
     r"Xfrm\w+|Ip6?InHdrErrors|TcpExt(IPReversePathFilter|ListenOverflows)|Udp6?(NoPorts|InCsumErrors)"
@@ -57,9 +57,10 @@ def read_counters() -> Counters:
 
 
 def survey(devices: Mapping[str, str], packets: Mapping[str, routing.Packet], before: Counters) -> Survey:
-    """Describe devices and the routes of packets, both by their keys in Survey. Missing devices are omitted.
+    """Describe ``devices``, the routes of ``packets``, and the drop counters that rose since ``before``.
 
-    A device with the role "port ID" is a veth, whose other end is described as "interface ID".
+    The result uses the same keys as the arguments, and omits missing devices. A device with the key "port ID"
+    is the host's end of a veth; the container's end is added as "interface ID".
     """
     with iproute.connect() as ip, closing(netlink.Netlink()) as link:
         after, held = _counters(ip), _addresses(link)
@@ -136,7 +137,7 @@ def _settings() -> Iterator[tuple[str, int]]:
 
 
 def _addresses(link: netlink.Netlink, nsid: int | None = None) -> Addresses:
-    """Read the addresses of this namespace or another. pyroute2 cannot address a dump by nsid."""
+    """Read the addresses of this namespace, or of the namespace ``nsid``, which pyroute2 cannot query."""
     request = addresses.dump_request() if nsid is None else addresses.dump_request(nsid=nsid)
     found = addresses.parse(link.dump(request, settled=False))
     return [(each.ifindex, ip_interface((each.ip, each.prefix))) for each in found]

@@ -28,7 +28,7 @@ from meshd.state.lookup import ID_PREFIX_MIN_CHARS, hosts_meant
 from meshd.state.networks.encrypted import is_encrypted, overlay_needs
 from meshd.swim.members import State
 
-LOOKED_AT_ONCE = 5000  # endpoints searched before yielding to the event loop: 2 ms
+LOOKED_AT_ONCE = 5000  # yield to the event loop after searching this many endpoints, which takes 2 ms
 NAMED_MAX = 4
 WATCH_ID_BYTES = 4
 
@@ -95,7 +95,7 @@ class Ends(msgspec.Struct, frozen=True):
 
 
 class _Found(msgspec.Struct, frozen=True):
-    """The resolved ends of a path, with FROM's network."""
+    """The resolved ends of a path. ``item`` is the record of the source's network."""
 
     source: End
     target: End
@@ -120,7 +120,7 @@ async def ends(cluster: Cluster, source: str, target: str) -> Ends:
 
 
 def dns_name(tables: Tables, source: End, name: str) -> str:
-    """Return the full form of a name on the source's network, or "" if the source may use other DNS."""
+    """Return ``name``'s FQDN on the source's network, or "" if the source may not use meshd's DNS."""
     endpoint = tables.endpoints[bytes.fromhex(source.id)]
     network = tables.networks.get(endpoint.network)
     if network is None or not _is_ours(network) or pods.namespace_of(endpoint.name):
@@ -153,7 +153,7 @@ async def translated_faults(
     to: Sequence[tuple[str, int]],
     upstream: Sequence[str] = (),
 ) -> list[Step]:
-    """Find faults on the way to an address that the source's host redirects ``to`` other addresses."""
+    """Find faults on the way to ``target``, an address that the source's host DNATs to those in ``to``."""
     if (endpoint := cluster.endpoints.get(bytes.fromhex(source.id))) is None:
         return []
     item = networks.by_id(cluster, endpoint.network)
@@ -170,7 +170,7 @@ async def translated_faults(
 
 
 async def from_own_host(cluster: Cluster, id_: EndpointId, family: int, port: int) -> Verdict:
-    """Diagnose an endpoint's TCP port as its own host sees it. ``family`` is as in ``end_of``."""
+    """Probe an endpoint's TCP port from its own host. ``family`` is the address length: 4 or 16 bytes."""
     item = networks.by_id(cluster, cluster.endpoints[id_].network)
     path = _path(cluster, end_of(cluster, id_, family), end_of(cluster, id_, family), item)
     return judge(await _with_facts(cluster, msgspec.structs.replace(path, port=port), item, search=True))
@@ -213,7 +213,7 @@ def _between(tables: Tables, host: HostId, endpoint: EndpointId | None) -> tuple
 
 
 def _path(cluster: Cluster, source: End, target: End, item: Item | None) -> Path:
-    """Describe the path on a network, or between two hosts that share none."""
+    """Build a Path, without evidence yet. ``item`` is the network's record; None if the hosts share none."""
     mine, theirs = (cluster.hosts.get(bytes.fromhex(end.host)) for end in (source, target))
     member = cluster.members.get(bytes.fromhex(target.host))
     path = Path(
@@ -249,9 +249,10 @@ def _path(cluster: Cluster, source: End, target: End, item: Item | None) -> Path
 
 
 async def _find(cluster: Cluster, source: str, target: str) -> _Found:
-    """Find both ends; of several with one name, prefer those that share a network, then this host's."""
+    """Resolve both ends. If a name is ambiguous, prefer endpoints that share a network, then local ones."""
     sources, targets = await _meant(cluster, source), await _meant(cluster, target)
-    sources = [id_ for id_ in sources if id_ in cluster.endpoints]  # some may be gone after the second search
+    # A source endpoint may have been removed while we awaited the search for the target.
+    sources = [id_ for id_ in sources if id_ in cluster.endpoints]
     if not sources:
         hint = "meshctl endpoint ls lists them"
         if _ip(source) is not None:
@@ -303,7 +304,7 @@ async def _meant(tables: Tables, text: str) -> list[EndpointId]:
 
 
 def _local_first(tables: Tables, replicas: Sequence[EndpointId]) -> Sequence[EndpointId]:
-    """Return the replicas on this host, or all if there are none here."""
+    """Of several endpoints with the same name, return those on this host, or all if none is here."""
     return [id_ for id_ in replicas if tables.endpoints[id_].host == tables.me] or replicas
 
 
@@ -420,9 +421,9 @@ async def _with_facts(cluster: Cluster, path: Path, item: Item | None, *, search
 
 
 async def ask_all(hosts: relay.Hosts, asked: evidence.Question, watch: str) -> dict[str, Facts | Silence]:
-    """Collect both hosts' facts and surveys. With the name of a ``watch``, also trace packets.
+    """Collect both hosts' evidence. If ``watch`` (a random id for this run) is set, also trace packets.
 
-    Each phase ends on both hosts before the next one begins.
+    Each query completes on both hosts before the next is sent, so that neither host misses a probe.
     """
     asked = msgspec.structs.replace(asked, watch=watch)
     if watch:

@@ -1,4 +1,4 @@
-"""Looks for faults on this host that the kernel announces by no event, or that meshd must not repair.
+"""Polls for faults on this host that cause no kernel event, or that meshd must report but not repair.
 
 They are a full conntrack table, a change of the forwarding sysctls, and a container whose interface is down
 or has lost its address or MAC.
@@ -15,7 +15,7 @@ from meshd.runtime.cluster import Cluster
 
 CONNTRACK_FULL = AlarmKind("conntrack-full", check="conntrack")
 BROKEN_ENDPOINT = AlarmKind("broken-endpoint", check="endpoints")
-FULL = 0.99  # entries expire all the time, so a full table is rarely exactly full
+FULL = 0.99  # conntrack counts as full at this fraction; entries keep expiring, so it rarely reaches 100%
 PER_ROUND = 16  # endpoints inspected in each round, which bounds the idle cost
 SYSCTLS = Path("/proc/sys/net")
 
@@ -35,7 +35,7 @@ class LocalChecks:
         self._faults: dict[EndpointId, str] = {}
 
     async def run(self, *, thorough: bool = False) -> None:
-        """Check the settings and the next few endpoints, or with ``thorough`` all. Raises KernelError."""
+        """Check the sysctls and the next few endpoints (all, if ``thorough``). Raises KernelError."""
         cluster = self._cluster
         count, most = (_sysctl(f"netfilter/nf_conntrack_{name}") for name in ("count", "max"))
         if setting := conntrack_limit(count, most):
@@ -70,12 +70,13 @@ class LocalChecks:
         if at is None or endpoint is None or at.netns_cookie == HOST_NETNS:
             return ""
         found = await cluster.reconciler.in_kernel_thread(cluster.kernel.far_end, at.host_if)
-        if found is None:  # not moved into the container yet, or gone, which removes the endpoint
+        # Not a fault: the interface is not in the container yet, or was deleted and its endpoint will be too.
+        if found is None:
             return ""
         called = f"{endpoint.name or text_id(id_)[:8]}'s interface {found.name}"
         if not found.up:
             return f"{called} is down"
-        # Some containers turn IPv6 off on purpose, so only the first address counts.
+        # Check only one address, IPv4 if there is one, because some containers turn IPv6 off on purpose.
         if missing := [ip for ip in map(text_ip, sorted(endpoint.ips, key=len)[:1]) if ip not in found.ips]:
             return f"{called} does not have its address {missing[0]}"
         if at.host_if.startswith(names.VETH) and found.mac != endpoint.mac and not at.allow:

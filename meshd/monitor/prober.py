@@ -1,8 +1,8 @@
 """Tests the data paths to the hosts that share an overlay network with this one, and answers their tests.
 
 A host sends a probe over the data path (frames.py), and asks by gossip whether it arrived. So each test
-covers one direction, and both hosts learn its result. A test without an answer has no result: failure
-detection reports hosts that gossip cannot reach. Nothing here affects membership.
+covers one direction, and both hosts learn its result. If the question gets no answer, no outage is recorded,
+because failure detection already reports unreachable hosts. Nothing here affects membership.
 """
 
 import contextlib
@@ -29,7 +29,7 @@ CAPABILITY = "probes"
 ROUND_S = 3.0  # each round tests the next peer, so 15 peers take 45 s
 NEW_AFTER_S = 1.0  # delay before a new path's first test, so that both hosts can program their kernels
 ATTEMPTS, ATTEMPT_S = 4, 1.0
-RETRY_FRAMES = 3  # probes in each attempt after the first, so that partial loss does not count as an outage
+RETRY_FRAMES = 3  # each retry sends this many probes, so that partial loss does not count as an outage
 ARRIVAL_S = 0.05  # how long the receiver waits for a probe after the sender has asked whether it arrived
 
 BROKEN_PATH = AlarmKind("broken-path", check="data plane", fatal=True)
@@ -52,7 +52,7 @@ class Prober:
         self._schedule = Schedule()
         self._networks: dict[Path, list[NetworkId]] = {}  # the networks that use each path
         self._stale = True  # whether ``_networks`` must be recomputed
-        self._turns = itertools.count()  # rotates the tests through a path's networks
+        self._turns = itertools.count()  # used to pick a different one of a path's networks for each test
         self._testing: set[Path] = set()
         self._answers: dict[tuple[HostId, bytes], trio.MemorySendChannel[bool]] = {}  # by host and nonce
         self._outgoing: dict[Path, Outage] = {}
@@ -147,7 +147,8 @@ class Prober:
     def _arrived(self, path: Path) -> None:
         self.results["arrived"] += 1
         if self._outgoing.pop(path, None) is not None:
-            self._schedule.retest(self._outgoing)  # the other outages probably had the same cause
+            # One path has recovered. The other broken paths probably had the same cause, so retest them.
+            self._schedule.retest(self._outgoing)
             self._report()
 
     def answered(self, peer: HostId, answer: PathAnswer) -> None:
@@ -157,7 +158,7 @@ class Prober:
                 waiting.send_nowait(answer.arrived)
 
     async def answer(self, peer: HostId, ask: PathAsk) -> None:
-        """Tell a peer whether its probe has arrived. Stay silent if this host cannot know."""
+        """Tell a peer whether its probe arrived. Send no answer if this host was not ready to record it."""
         cluster = self._cluster
         if not cluster.ready:
             return
@@ -185,7 +186,7 @@ class Prober:
             self._report()
 
     def _report(self) -> None:
-        """Raise or clear the alarms: one for each direction and transport."""
+        """Raise or clear the broken-path alarms: one per direction, for VXLAN and for WireGuard."""
         cluster = self._cluster
         for way, outages in (("to", self._outgoing), ("from", self._incoming)):
             for encrypted in (False, True):

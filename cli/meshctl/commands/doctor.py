@@ -25,7 +25,7 @@ COMMANDS: dict[str, tuple[str, ...]] = {
     "routes6.txt": ("ip", "-6", "route", "show", "table", "all"),
     "rules.txt": ("ip", "rule"),
 }
-"""File name in the report -> command that produces it. meshctl runs these because the daemon does not."""
+"""The commands whose output goes into the report, by file name. meshctl runs them, not the daemon."""
 COMMAND_S = 10.0
 
 

@@ -217,7 +217,8 @@ class _Exchange(http.server.BaseHTTPRequestHandler):
 def names_address(host: str) -> bool:
     """Return whether a Host header contains an IP address or localhost.
 
-    An attacker could point any other name at this server, and read the page from their own (DNS rebinding).
+    Other names are refused to prevent DNS rebinding, in which an attacker's site points its own name at this
+    server so that its scripts can read the page.
     """
     try:
         name = urlsplit(f"//{host}").hostname or ""

@@ -54,7 +54,7 @@ def trace(ctx: click.Context, source: str, target: str, port: int | None, udp: b
             raise
         ends, reply, found = {}, None, by_dns
     if found["ok"] and reply:
-        if ends.get("ipv6") and reply.get("sent"):  # pings are answered over IPv4
+        if ends.get("ipv6") and reply.get("sent"):  # "sent" is set only if IPv4 pings were answered
             found["steps"] += _warning(
                 "IPv6", _trace(client, ends["source"]["id"], ends["ipv6"], 0)[2], "over IPv6, "
             )
@@ -93,7 +93,7 @@ def _trace_dns_name(
 
 
 def _name_step(source: dict[str, str], detail: str, remedy: str = "") -> dict[str, Any]:
-    """Build the step for a resolved name. With a ``remedy``, it is a warning."""
+    """Build the diagnosis step that reports a name look-up. With a ``remedy``, the step is a warning."""
     step = {
         "step": "name",
         "state": "warn" if remedy else "ok",
@@ -117,7 +117,7 @@ def _name_steps(client: Client, ends: dict[str, Any], name: str) -> list[dict[st
 
 
 def _warning(name: str, found: dict[str, Any], prefix: str = "") -> list[dict[str, Any]]:
-    """Turn the verdict of a further check, if it failed, into a step that warns."""
+    """If an extra check (DNS or IPv6) has failed, return its verdict ``found`` as one warning step."""
     failed = [step for step in found["steps"] if step["state"] == "wrong"]
     return [
         step | {"step": name, "state": "warn", "detail": prefix + found["verdict"]} for step in failed[:1]

@@ -41,7 +41,8 @@ def collected(ends: Mapping[str, Any], port: int, *, udp: bool = False) -> Itera
     daemons can trace them.
     """
     source, target = ends["source"], ends["target"]
-    takes_surveys = "local" in ends  # older daemons omit "local", and would refuse the newer fields
+    # An older daemon omits "local" from ``ends``, and rejects requests that contain inspection results.
+    takes_surveys = "local" in ends
     local = ends.get("local", [source["id"]] if ends["here"] else []) if os.geteuid() == 0 else []
     fields: dict[str, Any] = {}
     with ExitStack() as stack:
@@ -71,11 +72,11 @@ def collected(ends: Mapping[str, Any], port: int, *, udp: bool = False) -> Itera
 
 @contextmanager
 def name_looked_up(source: Mapping[str, str], name: str, short_name: str) -> Iterator[dict[str, Any]]:
-    """Resolve a name from the source container.
+    """Resolve a name from inside the source container, and yield the result as a dict.
 
-    On success, yield its ``address``, and as ``pinned`` those that the container's hosts file has for
-    ``short_name``. On failure, yield the fields of the trace request that asks why, and keep sending queries
-    until the block ends. Yield nothing if the container cannot be entered.
+    On success, it has ``address``, and ``pinned``: the addresses for ``short_name`` in the container's
+    /etc/hosts. On failure, it is a trace request that asks the daemon for the cause, and queries are repeated
+    until the block ends. The dict is empty if the container cannot be entered.
     """
     with probe.namespace_of(source) as within:
         if within is None:
@@ -86,7 +87,7 @@ def name_looked_up(source: Mapping[str, str], name: str, short_name: str) -> Ite
         answers: dict[str, lookup.Answer] = {}
         for server in lookup.resolvers(etc) if etc else [own]:
             answers[server] = within(partial(lookup.ask, server, name, kind))
-            if answers[server].result in ("answered", "unknown"):  # libc asks no further server
+            if answers[server].result in ("answered", "unknown"):  # like libc, stop at a definite answer
                 break
         if address := answers[server].address:
             yield {"address": address, "pinned": lookup.pinned(etc, short_name) if etc else []}
@@ -105,7 +106,7 @@ def name_looked_up(source: Mapping[str, str], name: str, short_name: str) -> Ite
 
 @contextmanager
 def devices_checked_if_unreachable() -> Iterator[None]:
-    """If the daemon is unreachable, add meshd's broken devices to the error, since nothing repairs them."""
+    """If the block cannot reach the daemon, add a list of meshd's broken network devices to the error."""
     try:
         yield
     except Unreachable as error:
@@ -130,7 +131,7 @@ def devices_checked_if_unreachable() -> Iterator[None]:
 def _probes_for_remote_source(
     ends: Mapping[str, Any], port: int, *, udp: bool
 ) -> AbstractContextManager[None]:
-    """Send probes on behalf of a remote source, so that the target's inspection has packets to trace."""
+    """If the source is on another host, probe the target from here, using the source's address."""
     if not (bridge := ends.get("bridge")):
         return nullcontext()
     return probe.going_on(

@@ -51,8 +51,8 @@ def loopback_up() -> None:
 def _holder(plumb: dict[str, Any], path: str, host: Any, inside: Any) -> Any:
     """Return the netlink socket, ``host`` or ``inside``, of the namespace that has the endpoint's interface.
 
-    Returns None if the interface is already in the container under its final name. A failed attach may have
-    left it there under its initial name, because the kernel moves an interface before renaming it.
+    Returns None if the interface is already in the container under its final name. After a failed attach, the
+    interface may be in the container under its initial name, because the kernel moves before it renames.
     """
     made, name = plumb["link"], plumb["ifname"]
     holder = next((sock for sock in (host, inside) if plugin.link(sock, made.encode())), None)

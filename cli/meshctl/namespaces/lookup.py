@@ -56,7 +56,7 @@ def parse(reply: bytes, kind: int) -> Answer:
             return Answer("failed")
         at = _past_name(reply, HEADER_BYTES) + 4
         for _ in range(int.from_bytes(reply[6:8], "big")):
-            at = _past_name(reply, at) + 10  # type, class, TTL and length
+            at = _past_name(reply, at) + 10  # skip the record's type, class, TTL and length fields
             data = reply[at : at + int.from_bytes(reply[at - 2 : at], "big")]
             if int.from_bytes(reply[at - 10 : at - 8], "big") == kind:
                 return Answer("answered", str(ip_address(data)))
@@ -104,7 +104,7 @@ def _address(text: str) -> str:
 
 
 def _lines(path: str) -> list[list[str]]:
-    """Return the words of each line. The container controls the file, so it may be huge or a device."""
+    """Return the words of each line. Reads defensively: a container can make the file huge, or a device."""
     with suppress(OSError):
         if stat.S_ISREG(os.stat(path).st_mode):
             with open(os.open(path, os.O_RDONLY | os.O_NONBLOCK), "rb") as file:

@@ -83,7 +83,7 @@ def inside(fd: int, path: str, work: Callable[[], T]) -> T:
     errors: list[Exception] = []
 
     def enter_and_work() -> None:
-        # Leave all signals to the main thread. The kernel could otherwise pick this one, even as it exits.
+        # Block signals, so the main thread gets them. The kernel could otherwise pick this exiting thread.
         signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
         try:
             check(libc.setns(fd, CLONE_NEWNET))

@@ -30,7 +30,7 @@ ANSWER_S = 0.4
 TRIES = 3
 SERIES, SERIES_FULL = 40, 8  # numbers of pings: small ones to measure loss, MTU-sized ones to test the MTU
 SERIES_EVERY_S, SERIES_ANSWER_S = 0.004, 1.0
-CONNECTIONS = 12  # connections to a service, so that they reach several of its backends
+CONNECTIONS = 12  # how often to connect to a service; enough to reach several of its backends
 DISCARD = 9  # a TCP port that is normally closed, so that the kernel answers with a reset
 AGAIN_S = 0.1  # interval between probes while the daemons trace them
 IP_MTU_DISCOVER, IP_PMTUDISC_PROBE = 10, 3  # linux/in.h: set DF and ignore the cached path MTU
@@ -43,7 +43,8 @@ NO_WAY = (errno.ENETUNREACH, errno.ENETDOWN, errno.EADDRNOTAVAIL)
 PLACES = (f"{NAMED}/*", "/run/docker/netns/*", "/proc/[0-9]*/ns/net")
 # The alias that meshd gives to an endpoint's macvlan or ipvlan device.
 LAN_ALIAS = re.compile(rb"meshd:\w+:\w+:(?P<endpoint>[0-9a-f]{32})\0")
-IFLA_IFALIAS, IFINFOMSG_BYTES, IFADDRMSG_BYTES = 20, 16, 8  # both headers have the ifindex in bytes 4 to 7
+# Both ifinfomsg and ifaddrmsg have the ifindex in bytes 4 to 7.
+IFLA_IFALIAS, IFINFOMSG_BYTES, IFADDRMSG_BYTES = 20, 16, 8
 
 
 class Within(Protocol):
@@ -105,7 +106,8 @@ def try_path(source: str, target: str, port: int, mtu: int, *, udp: bool = False
     and the source address that the routes choose.
     """
     if mtu and source != target and _is_local(target):
-        return {"answer": "unreachable", "full": None}  # the namespace would answer its own probes
+        # This container has the target's address itself, so it would answer its own probes.
+        return {"answer": "unreachable", "full": None}
 
     def attempt(address: str) -> str:
         for _ in range(TRIES):
@@ -150,7 +152,7 @@ def full_size(target: str, mtu: int) -> int:
 
 
 def _is_local(address: str) -> bool:
-    """Return whether an address belongs to this namespace, in which case it is its own source address."""
+    """Return whether this namespace has ``address``: routes to a local address also use it as the source."""
     return source_for(address) == address and not ip_address(address).is_loopback
 
 
@@ -167,7 +169,7 @@ def going_on(
 ) -> AbstractContextManager[None]:
     """Send probes while the block runs, so that they can be traced. ``size`` is the pings' packet size.
 
-    With ``bridge``, the host sends them through that device on behalf of ``source``, a remote endpoint.
+    If ``source`` is on another host, give ``bridge``: this host then sends them there with source's address.
     """
     if port:
         return repeated(within, lambda: _connect(source, target, port, wait_s=0, bridge=bridge, udp=udp))
@@ -255,7 +257,7 @@ def _exchange(
             sock.setsockopt(socket.IPPROTO_IP, IP_MTU_DISCOVER, IP_PMTUDISC_PROBE)
         _bind(sock, source, bridge)
         for number in range(count):
-            with suppress(PermissionError):  # the namespace's own firewall dropped it
+            with suppress(PermissionError):  # the namespace's own firewall dropped the ping
                 ours = (int.from_bytes(identifier, "big"), number)
                 sock.sendto(_echo(ECHO_REQUEST[version], ours, payload), (target, 0))
             until = time.monotonic() + (wait_s if number == count - 1 else SERIES_EVERY_S)

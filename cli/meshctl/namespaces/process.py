@@ -23,10 +23,11 @@ FORWARDED = (
 STOPPING = (signal.SIGINT, signal.SIGTERM)
 # Python ignores these signals. The child restores their defaults, or the command would ignore them too.
 IGNORED_BY_PYTHON = (signal.SIGPIPE, signal.SIGXFSZ)
-SI_KERNEL = 0x80  # si_code of signals such as Ctrl-C, which the terminal sends to the command too
+# The si_code of terminal signals such as Ctrl-C. The command gets these directly, so they are not forwarded.
+SI_KERNEL = 0x80
 EXIT_NOT_FOUND = 127  # as in shells
 EXIT_NOT_EXECUTABLE = 126
-EXIT_SIGNAL = 128  # plus the signal's number
+EXIT_SIGNAL = 128  # a command killed by signal N exits with 128 + N, as in shells
 GO = "!"  # the parent writes this, plus an optional resolv.conf, to make the child execute the command
 ERRNO = struct.Struct("=i")
 

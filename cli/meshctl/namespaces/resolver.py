@@ -34,7 +34,8 @@ def inside(first: str = "") -> str | None:
     text = chosen(own, map(_read, BEHIND)) or own
     if first:
         text = f"nameserver {first}\n{text}"
-    # Search mesh.internal first, or a wildcard record in a host domain would answer for container names.
+    # Put mesh.internal first. Otherwise a wildcard DNS record in the host's domains would hide container
+    # names.
     if domains := search_domains():
         text = text.rstrip("\n") + f"\nsearch {DOMAIN} {' '.join(domains)}\n"
     return None if text == own else text
@@ -50,10 +51,10 @@ def search_domains() -> list[str]:
 
 
 def chosen(own: str, behind: Iterable[str]) -> str | None:
-    """Return a resolv.conf whose name servers a container can reach, or None if ``own`` already is one.
+    """Return a resolv.conf whose name servers a container can reach, or None if ``own`` is usable as it is.
 
-    Try the host's file ``own``, then the local resolvers' files ``behind``, each without its loopback and
-    link-local servers. If none has a server left, use meshd's name server.
+    ``own`` is the host's resolv.conf, and ``behind`` are the upstream lists of local resolvers. The first
+    with a server that is neither loopback nor link-local is used. If there is none, use meshd's name server.
     """
     if {_is_local(line) for line in own.splitlines()} - {None} == {False}:
         return None

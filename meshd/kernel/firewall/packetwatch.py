@@ -1,11 +1,11 @@
 """Traces selected packets in this namespace, to find how far they get and which rule drops them.
 
-A temporary table marks the packets, and the kernel then reports every chain and rule that they meet
-(nftrace). The table never changes a packet's verdict. It marks packets only up to a quota, so neither a busy
-connection nor a leftover table has any cost. Drops by iptables-legacy are not reported, but show as a packet
-that never reaches the next hook.
+A temporary table sets the nftrace flag on the packets, and the kernel then reports every chain and rule that
+they meet. The table never changes a packet's verdict. A quota limits how many packets it flags, so a busy
+connection or a leftover table cannot slow the host down. The kernel does not report drops by iptables-legacy;
+such a packet just never reaches the next hook.
 
-All calls block; use one thread at a time. Layout: linux/netfilter/nf_tables.h.
+All calls block; use one thread at a time. The message formats are in linux/netfilter/nf_tables.h.
 """
 
 import contextlib
@@ -28,9 +28,9 @@ from meshd.plan.elements import PREFIX
 from meshd.plan.names import MARK
 
 SUFFIX = "_watch_"
-"""Added to trace tables' names, so that earlier versions do not mistake them for their own table."""
+"""Part of each tracing table's name, so that older meshd versions do not mistake it for their firewall."""
 
-PROBE_PORT = 9  # discard (RFC 863): UDP packets to it are probes
+PROBE_PORT = 9  # the daemon sends its UDP probes to the discard port (RFC 863)
 
 NFNLGRP_NFTRACE = 9
 NFT_MSG_TRACE = 17
@@ -43,7 +43,7 @@ NFTA_VERDICT_CODE = 1
 RECEIVE_BYTES = 8 << 20  # a probe causes dozens of events of about 1 KiB each
 EVENT_BYTES_MAX = 1 << 16
 READS_MAX = 100_000  # bounds the read loop if events keep arriving; far more than the buffer holds
-RULES_READ_MAX = 16  # the most rules to look up per flow when searching for one that changed its packets
+RULES_READ_MAX = 16  # per flow, read at most this many matched rules to find which one rewrote the packets
 _ARP_REQUEST = bytes((0, 1, 8, 0, 6, 4, 0, 1))  # the header up to the addresses, for IPv4 over Ethernet
 _ARP_REPLY = _ARP_REQUEST[:-1] + b"\2"
 _IP_HEADERS = {4: (9, 12, 4), 6: (6, 8, 16)}  # by version: offsets of protocol and source, and address size
@@ -63,21 +63,22 @@ _STAGES = {
     "sent": ("output", _FIRST),
     "leaves": ("postrouting", _LAST),
 }
-"""The hook and priority of each base chain.
+"""The stages at which packets are observed: each is a base chain, given here with its hook and priority.
 
-Chains that run first on their hook mark packets. Chains that run last see only packets that no other chain
-has dropped.
+Chains that run first on their hook turn tracing on for the packet. Chains that run last see only packets that
+no other chain has dropped.
 """
 _BRIDGE_STAGES = {"port_in": ("prerouting", _FIRST), "port_out": ("postrouting", _LAST)}
-# Marks packets again at the input hook, where a packet from a bridge gets a new trace id.
+# Turns tracing on again at the input hook, where the kernel gives a packet from a bridge a new trace id.
 _INPUT_CHAIN = {"input": ("input", _FIRST)}
 _ARP_CHAINS = {"arp_in": ("input", _FIRST), "arp_out": ("output", _FIRST)}
-_INGRESS = "ingress"  # this chain, like the ARP chains, only enables tracing in other programs' chains
+# The ingress and ARP chains are not stages. They only make drops by other programs at those hooks visible.
+_INGRESS = "ingress"
 _BASE_CHAINS = {*_STAGES, *_INPUT_CHAIN, *_BRIDGE_STAGES, *_ARP_CHAINS, _INGRESS}
 
 
 class Rule(NamedTuple):
-    """A rule, or a chain's policy if ``handle`` is 0."""
+    """An nftables rule, or a chain's default policy if ``handle`` is 0."""
 
     family: str
     table: str
@@ -91,11 +92,11 @@ class FlowTrace(NamedTuple):
     stages: frozenset[str] = frozenset()  # the keys of _STAGES and _BRIDGE_STAGES that the packets reached
     dropped: str = ""  # the rule that dropped a packet, in nft syntax with its chain and table
     dropped_by: Rule | None = None
-    changed: str = ""  # another program's rule that translated or diverted a packet, in the same form
+    changed: str = ""  # another program's rule that translated or diverted a packet, in nft syntax
     changed_by: Rule | None = None
     change: str = ""  # the statement that translated or diverted the packet, such as "dnat"
     counts: Mapping[str, int] = {}  # the number of packets, by stage; empty if the kernel lost trace events
-    # The interface by which the packets came or left, for each stage at which they all used the same one.
+    # The packets' input or output interface, by stage. A stage is omitted if they used several interfaces.
     devices: Mapping[str, str] = {}
     marks: Mapping[str, int] = {}  # the packets' firewall mark, by stage
     to_mac: str = ""  # the destination MAC with which the frames entered a bridge
@@ -116,7 +117,7 @@ class PacketWatch:
         self._echoes = echoes
         self._table = table + SUFFIX
         self._watches: dict[str, socket.socket] = {}
-        self._families: dict[str, list[str]] = {}  # of each trace's tables
+        self._families: dict[str, list[str]] = {}  # the nftables families of each trace's tables
 
     def begin(self, name: str, flows: Mapping[str, Sequence[str]], devices: Sequence[str] = ()) -> None:
         """Start a trace. Raises KernelError.
@@ -185,8 +186,9 @@ class PacketWatch:
     def _chains(self, devices: Sequence[str]) -> _Chains:
         """Choose the base chains of a trace.
 
-        The ARP and ingress hooks are watched only if another program uses them: a kernel may lack them, and a
-        saved ruleset with a chain that names a device may fail to load.
+        The ARP and ingress hooks are used only if another program already has chains there. Otherwise the
+        kernel may not support them. Also, an ingress chain names devices, so a ruleset that someone saves
+        during the trace could fail to load later.
         """
         tables: _Chains = {"inet": _STAGES | _INPUT_CHAIN, "bridge": _BRIDGE_STAGES}
         try:
@@ -226,7 +228,7 @@ class PacketWatch:
             return f"policy drop in {where}"
         try:
             listed = nfttool.run(self._echoes, ["-a", "-s", "list", "chain", family, table, chain])
-        except KernelError:  # the chain's name is an nft keyword, or the chain is gone
+        except KernelError:  # nft cannot list a chain that is gone, or whose name is an nft keyword
             return f"a rule in {where}"
         rule, mark = "a rule", f" # handle {handle}"
         for line in listed.splitlines():
@@ -310,14 +312,15 @@ class _Trail:
 
 
 def _follow(events: Iterator[_Event | None], table: str) -> tuple[dict[str, _Trail], bool]:
-    """Group events by flow. Also return whether no event was lost.
+    """Group events by flow. Also return True if no event was lost.
 
-    A packet's trace id may change between hooks. At each hook the packet first meets the chain named after
-    its flow, which links the id to the flow.
+    The kernel may give a packet a new trace id at each hook. So at each hook, our table first sends the
+    packet through a chain named after its flow, and that event tells us which flow the id belongs to.
     """
     found: dict[str, _Trail] = {}
     packets: dict[int, _Trail] = {}
-    described: dict[int, _Event] = {}  # only the first event in each base chain describes the packet
+    # By trace id, the latest event with the packet's headers. Only a base chain's first event includes them.
+    described: dict[int, _Event] = {}
     complete = True
     for event in events:
         if event is None:
@@ -353,8 +356,8 @@ def _name(index: int) -> str:
 def in_tunnel(source: bytes, target: bytes, vxlan_port: int, udp_port: int = 0) -> list[str]:
     """Return nft matches for probes between two packed addresses, inside VXLAN packets.
 
-    Probes are pings, TCP packets with SYN or RST, datagrams to or from ``udp_port``, and last those to
-    PROBE_PORT.
+    They match pings, TCP packets with SYN or RST, and datagrams to or from ``udp_port``. The last match in
+    the list is for the daemon's own probes, which go to PROBE_PORT.
     """
     v4 = len(source) == 4
     inner = 8 * (8 + 8 + 14)  # the UDP, VXLAN and Ethernet headers, in bits
@@ -379,8 +382,8 @@ def bare(
 ) -> list[str]:
     """Return nft matches for a container's probes, or for their answers, without encapsulation.
 
-    The probes are TCP connection attempts or ``udp`` datagrams to ``port``, or pings if it is 0. An empty
-    ``target`` matches any address, as is needed for answers that are yet to be translated.
+    The probes are TCP connection attempts or ``udp`` datagrams to ``port``, or pings if ``port`` is 0. An
+    empty ``target`` matches any destination, because a masqueraded probe's answer is addressed to the host.
     """
     ip, icmp = ("ip", "icmp") if len(source) == 4 else ("ip6", "icmpv6")
     ends = f"{ip} saddr {text_ip(source)}" + (f" {ip} daddr {text_ip(target)}" if target else "")
@@ -410,12 +413,12 @@ def resolution_with(peer: str) -> list[str]:
 
 
 def between_hosts(peer: str, port: int, *, sent: bool) -> str:
-    """Return an nft match for UDP packets to ``port`` that are ``sent`` to ``peer``, or else come from it."""
+    """Return an nft match for UDP packets to ``port``: those to ``peer`` if ``sent``, else those from it."""
     return f"{_peer(peer, sent=sent)} udp dport {port}"
 
 
 def connections(peer: str, port: int, *, sent: bool) -> str:
-    """Return an nft match for the SYN packets ``sent`` to ``peer``'s ``port``, or else for the answers."""
+    """Return an nft match for TCP SYNs to ``peer``'s ``port`` if ``sent``, else for the peer's replies."""
     return f"{_peer(peer, sent=sent)} tcp {'dport' if sent else 'sport'} {port} tcp flags & (syn | rst) != 0"
 
 
