@@ -25,7 +25,7 @@ RECORD_BYTES = 120  # Python's overhead for each DNS record of a cached answer
 
 
 class Directory:
-    """The name index, with caches that are dropped whenever the cluster changes."""
+    """Looks up DNS names and clients. The results are cached until the cluster changes."""
 
     def __init__(self, cluster: Cluster, resolvers: HostResolvers) -> None:
         self._cluster, self._resolvers = cluster, resolvers
@@ -58,7 +58,7 @@ class Directory:
         self._zone, self._cached_bytes = None, 0
 
     async def load(self) -> None:
-        """Index all endpoints at start-up. The kernel has kept their entries, so they are reachable."""
+        """Index all endpoints at start-up. No wait is needed, because the kernel is still programmed."""
         self._due = dict.fromkeys(self._cluster.endpoints)
         ids = [*self._due]
         for start in range(0, len(ids), INDEX_BATCH):
@@ -66,7 +66,7 @@ class Directory:
             await trio.lowlevel.checkpoint()
 
     async def follow(self) -> None:
-        """Keep the index current. A new endpoint gets its name only once the kernel can reach it."""
+        """Keep the name index current. A new name resolves only once this host can reach its endpoint."""
         while True:
             await self._wake.wait()
             self._wake = trio.Event()
@@ -133,7 +133,7 @@ class Directory:
         ids = [id_ for network in local for id_ in self._names.at(network, ip) if id_ in cluster.attachments]
         ids = [other for id_ in ids for other in cluster.attachments.beside(cluster.attachments[id_])]
         endpoints = [cluster.endpoints[id_] for id_ in ids if id_ in cluster.endpoints]
-        # A source that matches no endpoint is a virtual IP or a container that is not indexed yet.
+        # If no endpoint has the source address (a virtual IP, or a new container), go by its subnet.
         found = {each.network for each in endpoints}
         found = found or {id_ for id_ in local if contains(cluster.networks[id_], ip)}
         networks = tuple(sorted(found & cluster.networks.keys()))
@@ -145,9 +145,9 @@ class Directory:
         return Client(networks, all(cluster.networks[id_].internal for id_ in networks), namespace, search)
 
     def _searches_first(self, attachment: Attachment) -> bool:
-        """Return whether a container may query web.corp.example before it queries web."""
+        """Return whether a container's resolver may append search domains before it tries the bare name."""
         if attachment.owner.startswith("docker/"):
-            return self._resolvers.sets_ndots  # otherwise Docker sets ndots:0
+            return self._resolvers.sets_ndots  # Docker sets ndots:0 unless the host's resolv.conf sets ndots
         return not attachment.cluster_search
 
     def may_reach(self, source: str, server: str) -> bool:

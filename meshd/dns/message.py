@@ -107,9 +107,9 @@ class Answer:
         self._firsts: list[int] = []
 
     def rotated(self, count: int) -> bytes:
-        """Return ``count`` records. Each record comes first once per round, and rounds are shuffled.
+        """Return ``count`` records, starting at a random one. No start repeats until all have been used.
 
-        A fixed rotation would give two clients that take turns the same first address every time.
+        With plain round-robin, two clients that take turns could each get the same first address every time.
         """
         if not self._firsts:
             self._firsts = random.sample(range(self.count), self.count)
@@ -118,7 +118,7 @@ class Answer:
 
 
 class Reply:
-    """An answer prepared for one query. Records beyond ``limit`` bytes are left out and TC is set."""
+    """An answer prepared for one query. If it exceeds ``limit`` bytes, it is truncated and flagged (TC)."""
 
     __slots__ = ("_answer", "_count", "_head", "_tail")
 

@@ -1,9 +1,9 @@
 """Redirects the DNS queries that a Docker container sends through one of Docker's own bridges.
 
-Docker may give the default route to another network, and a driver cannot add routing rules to a container.
-The container is recognised by its port on the other bridge: that veth leads into the same namespace as its
-meshd veth. Its address there is unreliable: Docker reuses addresses at once and lets containers forge
-them. The redirect gives these queries the container's meshd address as their source (redirect.py).
+A container that is also on one of Docker's networks may have its default route there, and a network driver
+cannot change that. meshd recognises the container by its port on Docker's bridge: that veth leads into the
+same namespace as its meshd veth. The source address would be unreliable, because Docker reuses addresses at
+once and lets containers forge them. redirect.py then rewrites the source to the container's meshd address.
 """
 
 import contextlib
@@ -26,7 +26,7 @@ REST, REST_MAX_S = 2, 0.1
 
 
 class OtherBridges:
-    """Keeps the redirect informed of the ports that Docker containers have on other bridges."""
+    """Finds the ports that containers have on Docker's own bridges, so their DNS queries are redirected."""
 
     def __init__(self, cluster: Cluster, redirect: Redirect) -> None:
         self._cluster, self._redirect = cluster, redirect
@@ -54,7 +54,7 @@ class OtherBridges:
                     await self.refresh()
                     await trio.sleep(min(REST * (trio.current_time() - began), REST_MAX_S))
                     await self._next_change(events)
-        except OSError as error:  # the server's periodic check still refreshes the ports
+        except OSError as error:  # no link events; server.py still refreshes the ports periodically
             log.warning("new ports on Docker's bridges are noticed late", error=error.strerror, seldom=True)
             await self._changed.wait()
         await self.refresh()
@@ -74,7 +74,7 @@ class OtherBridges:
                 events.recv(1, socket.MSG_DONTWAIT)
 
     async def refresh(self) -> None:
-        """Read the ports from the kernel, and pass them to the redirect."""
+        """Find the containers' ports on other programs' bridges, and redirect the DNS queries from them."""
         cluster, ports = self._cluster, {}
         if veths := set(self._addresses()):
             try:
@@ -87,7 +87,7 @@ class OtherBridges:
         )
 
     def _addresses(self) -> dict[str, tuple[bytes, ...]]:
-        """Return the addresses of the Docker endpoints whose queries meshd may relay, by their veth."""
+        """Return the addresses of Docker endpoints by veth name, skipping internal and LAN networks."""
         cluster = self._cluster
         return {
             attachment.host_if: endpoint.ips

@@ -1,9 +1,9 @@
-"""Paces the relayed queries of a client that floods, so that they do not overflow the site's resolver.
+"""Slows down a client that floods DNS queries, so that it does not overflow the upstream resolver.
 
-All relayed queries share the resolver's receive buffer, and a full buffer drops the neighbours' queries too.
-A client counts as flooding from the moment that its own queue overflows until that queue is empty. After each
-batch, its queue is paused until as many replies have arrived as queries were relayed. A fast resolver
-therefore sets the pace. A pause also ends after PAUSE_S, so slow or lost queries cannot block the client.
+If the resolver's receive buffer fills up, other clients' queries are dropped too. Each client has a socket of
+its own (udp.py), and counts as flooding from when that socket overflows until it is empty. After meshd relays
+a batch of such a client's queries, it stops reading the socket until as many replies have arrived. The
+resolver therefore sets the pace. A pause also ends after PAUSE_S, so lost queries cannot block the client.
 """
 
 import select
@@ -22,24 +22,24 @@ class Pacer:
         # Each socket's drop counter when its backlog began; a rise means that the client is flooding.
         self._drops: dict[socket.socket, int] = {}
         self._paused: dict[socket.socket, int] = {}  # replies that each paused socket still awaits
-        self._busy = trio.Event()  # set by a pause, so that no timer runs while nothing is paused
+        self._busy = trio.Event()  # set when a socket is paused; until then ``run`` needs no timer
 
     def relayed(self, sock: socket.socket, count: int, drops: int) -> None:
-        """Note that ``count`` queries were relayed from a queue that still holds more."""
+        """Note ``count`` queries relayed from a backlogged socket. Pause it if its ``drops`` have risen."""
         if drops != self._drops.setdefault(sock, drops):
             self._paused[sock] = count
             self._epoll.modify(sock, 0)
             self._busy.set()
 
     def replied(self, sock: socket.socket) -> None:
-        """Note a reply to one of the queue's queries."""
+        """Count a reply to a paused socket's query, and resume the socket after the last one."""
         if sock in self._paused:
             self._paused[sock] -= 1
             if not self._paused[sock]:
                 self._resume(sock)
 
     def forget(self, sock: socket.socket) -> None:
-        """Stop pacing a queue, because it is empty or about to be closed."""
+        """Stop pacing a client's socket, because it is empty or about to be closed."""
         if self._drops.pop(sock, None) is not None and sock in self._paused:
             self._resume(sock)
 

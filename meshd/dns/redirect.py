@@ -1,16 +1,16 @@
 """The ruleset that redirects containers' DNS queries to this host's name server.
 
-The redirect is active while the set ``m_alive`` has its element. The server renews it by sending an empty
-datagram to port 53 of its own address, so the redirect ends ALIVE_S after the daemon dies or hangs. The
-heartbeat is a packet because other programs react to changes of the ruleset.
+The redirect applies only while the set ``m_alive`` is not empty, and its one element expires after ALIVE_S.
+The name server renews the element with a heartbeat: an empty datagram to port 53 of its own address. So the
+redirect ends if the daemon dies or hangs. Renewing by a ruleset change would disturb programs that watch it.
 
-NAT is decided once for each connection, and nginx keeps one UDP socket for ever. Redirected UDP queries are
-therefore tracked in a conntrack zone of their own. When the redirect starts or ends, the next query falls
-into the other zone and counts as a new connection.
+NAT is decided once per connection, and some clients, such as nginx, keep one UDP socket for ever. To make
+them follow when the redirect starts or ends, redirected UDP queries have a conntrack zone of their own. The
+next query then falls into a different zone, and counts as a new connection.
 
-Queries from a container's port on another program's bridge (otherbridges.py) are redirected too. Only the
-bridge family sees the port, so a second table passes it on as a label in the packet's priority. Source NAT
-then gives the query the container's meshd address, by which the server knows its clients.
+Queries from a container's port on another program's bridge (otherbridges.py) are redirected too. Only a
+bridge table can see that port, so a second table writes the port's number into the packet's priority. Source
+NAT maps that number to the container's meshd address, by which the name server identifies the client.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -23,15 +23,15 @@ from meshd.plan.names import BRIDGE, FORWARDED_QUERY, NAME_PORT, NAME_SERVERS
 from meshd.plan.rulesets import Ruleset
 
 ALIVE_S = 6
-"""How long the redirect outlives a heartbeat: longer than a restart, shorter than glibc's 10 s timeout."""
+"""How long the redirect lasts after a heartbeat: longer than a restart, shorter than glibc's 10 s timeout."""
 
 ZONE = 7953
-LABELS = 0x5300_0000  # a bridge port's label, carried in the packet priority, is its ifindex XOR this
+LABELS = 0x5300_0000  # XORed with a bridge port's ifindex, gives the packet priority that marks its queries
 
 _V4, _V6 = NAME_SERVERS
 _UNREACHABLE = "{:x}:{:x}".format(*divmod(UNREACHABLE_PRIORITY, 1 << 16))
 
-# Excludes meshd's bridges, where the packet priority belongs to network policy.
+# Matches only other programs' devices. On meshd's bridges, network policy uses the packet priority.
 _OTHER = f'iifname != "{BRIDGE}*"'
 
 _SETS = {
@@ -97,7 +97,7 @@ _PORT_CHAINS = """\
 
 
 class Redirect(Ruleset):
-    """The table ``inet meshd_names``. ``labels`` is a second table, for ports on other bridges only."""
+    """The table ``inet meshd_names``. ``labels`` is the table that marks queries from Docker's bridges."""
 
     def __init__(self) -> None:
         super().__init__("names", _SETS, {"inet": _CHAINS}, from_records=False)
@@ -112,7 +112,7 @@ class Redirect(Ruleset):
             self._put_ports(ports)
 
     def start(self, resolvers: Iterable[str]) -> None:
-        """Redirect the queries for these resolvers, and those for the server's own addresses."""
+        """Redirect the queries that are addressed to these resolvers, or to meshd's name server itself."""
         addresses = map(ip_address, (*resolvers, *NAME_SERVERS))
         self.put("resolvers", {self.key(f"resolvers{ip.version}", ip.packed): b"" for ip in addresses})
         self._started = True

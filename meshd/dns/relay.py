@@ -1,9 +1,10 @@
 """Relays UDP queries unchanged, and passes the replies back unchanged.
 
-There is no cache and no retry: the container's own resolver does both. A query leaves from a new random port,
-unless an earlier query from the same port of the container is still open. A reply is therefore as hard to
-forge as behind NAT. The sockets are in an epoll set of their own, because a trio task for each query would
-cost several times as much as the query itself. They come from ``_socket``, to avoid the Python wrapper.
+There is no cache and no retry: the container's own resolver does both. Each query is sent from a new random
+port, so a reply is as hard to forge as behind NAT. Only concurrent queries from one client port share a port.
+
+For speed, the sockets come from the C module ``_socket`` and share one epoll set. A trio task for each query
+would cost several times as much as the query itself.
 """
 
 import _socket
@@ -21,9 +22,9 @@ from meshd.kernel.firewall.redirected import Flow, send_unreachable
 
 PORT = 53
 FAILOVER_S = 2.5  # wait before also asking the next upstream server; glibc waits 5 s in all
-EXPIRY_S = 25.0  # how long a query stays open; after conntrack's 30 s, its port may belong to another flow
+EXPIRY_S = 25.0  # wait for a reply; below conntrack's 30 s, after which the client's port may be reused
 SWEEP_S = 0.25
-SHARING_MAX = 32  # open queries on one socket, whose buffer must hold their replies
+SHARING_MAX = 32  # limit on unanswered queries per upstream socket, whose buffer must hold their replies
 BATCH = 64  # replies handled before other tasks get their turn
 
 _DATAGRAM = socket.SOCK_DGRAM | socket.SOCK_NONBLOCK  # computed once, because enum operators are slow
@@ -35,11 +36,11 @@ class Route(NamedTuple):
     """Where a query is relayed to."""
 
     servers: list[str]  # tried in this order
-    flow: Flow | None = None  # set if the only server is the one that the client addressed
+    flow: Flow | None = None  # set (from conntrack) if the query goes to the server it addressed
 
 
 Router = Callable[[int, Any, Any], Route]
-"""Finds a query's route from the IP protocol, meshd's socket address and the client's."""
+"""Chooses a query's upstream servers, given the IP protocol and the local and client socket addresses."""
 
 
 class _Query:
@@ -55,7 +56,7 @@ class _Query:
 
 
 class Relay:
-    """The UDP queries that wait for a reply. ``refused`` counts those that are given up for lack of room."""
+    """Relays up to ``slots`` UDP queries at a time. ``refused`` counts those dropped at that limit."""
 
     def __init__(self, slots: int, refused: Counter[str]) -> None:
         self._refused = refused
@@ -63,7 +64,7 @@ class Relay:
         self._epoll = select.epoll()
         self._waiting: dict[int, tuple[_socket.socket, _Query]] = {}  # by file descriptor
         self._joinable: dict[Any, _Query] = {}  # by the client's socket address
-        self._busy = trio.Event()  # set by a query, so that no timer runs while none is open
+        self._busy = trio.Event()  # set when a query is relayed; until then ``_sweep`` needs no timer
         self._unsent: list[tuple[_socket.socket, bytes]] = []  # queries that ``flush`` will send
         self._replies: list[tuple[_Query, bytes]] = []  # replies that ``flush`` will send
 
@@ -72,7 +73,7 @@ class Relay:
         return peer in self._joinable
 
     def join(self, peer: Any, packet: bytes) -> bool:
-        """Relay a query on the socket of an open query of the same flow. Return False if there is none."""
+        """Relay a query on the socket of a pending query from the same client port. False if impossible."""
         query = self._joinable.get(peer)
         if query is None or len(query.ids) >= SHARING_MAX:
             return False
@@ -98,7 +99,7 @@ class Relay:
             try:
                 sock.send(packet)
             except OSError:
-                if sock.fileno() in self._waiting:  # false if the query has been evicted
+                if sock.fileno() in self._waiting:  # false if the query was dropped to make room
                     self._fail(*self._waiting[sock.fileno()])
         for query, reply in self._replies:
             query.respond(reply)

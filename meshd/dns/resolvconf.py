@@ -20,7 +20,7 @@ log = structlog.get_logger("meshd.dns")
 
 RESOLV_CONF = Path("/etc/resolv.conf")
 BEHIND = (Path("/run/systemd/resolve/resolv.conf"), Path("/run/NetworkManager/no-stub-resolv.conf"))
-"""Files that list a local stub resolver's upstream servers, which runtimes give to containers instead."""
+"""Where local stub resolvers list their upstream servers. Containers get those servers, not the stub."""
 
 HISTORY = "resolv.history"  # in the run directory, in the format of resolv.conf
 REMEMBERED_MAX = 32  # limit on remembered resolvers, and on remembered search domains
@@ -78,7 +78,7 @@ def servers(words: Iterable[str]) -> list[str]:
 def _is_routable(server: str) -> bool:
     """Return whether a container's query to this address passes through the host."""
     ip = ipaddress.ip_address(server.partition("%")[0])
-    on_link = ip.version == 6 and ip.is_link_local  # IPv6 only: clouds route their IPv4 link-local resolvers
+    on_link = ip.version == 6 and ip.is_link_local  # not 169.254/16: clouds route to resolvers there
     return not (ip.is_loopback or ip.is_unspecified or ip.is_multicast or on_link)
 
 

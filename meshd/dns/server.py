@@ -35,7 +35,7 @@ log = structlog.get_logger("meshd.dns")
 
 ALARM = AlarmKind("names", check="names")
 
-BEAT_S = 2.0  # interval of heartbeats and resolv.conf checks; the redirect survives two missed heartbeats
+BEAT_S = 2.0  # interval of the redirect's heartbeats (two may be missed) and of rereading resolv.conf
 CHECK_S = 10.0  # interval of the check that other firewalls still accept DNS queries
 
 OPEN_QUERIES_MAX = 4096  # sockets for queries relayed over UDP; each holds at most 6 KiB of meshd's memory
@@ -70,7 +70,7 @@ class Resolver:
         return self._resolvers.redirected
 
     def check_redirect(self) -> None:
-        """Check the redirect at once, because a network without a default route has appeared."""
+        """Refresh the redirect now: a new network without a default route needs a reply routing rule."""
         self._check_now.set()
 
     def refused(self) -> dict[str, int]:
@@ -152,7 +152,7 @@ class Resolver:
                 await self._check_now.wait()
 
     async def _start_redirect(self) -> None:
-        """Redirect the queries, or stop doing so if they would not reach this server. Raises KernelError."""
+        """Redirect containers' queries here, unless a firewall would drop them. Raises KernelError."""
         cluster = self._cluster
         opens = cluster.settings.firewall.open_forward
         reply_rule = not all(map(has_default_route, cluster.networks.values()))
@@ -163,7 +163,7 @@ class Resolver:
         except KernelError:
             self.redirect.stop()
             raise
-        await self.other_bridges.refresh()  # the firewalls may have changed
+        await self.other_bridges.refresh()  # skips bridges whose firewall now drops the queries
         if not self._stopping:
             self.redirect.start(self.redirected)
         await cluster.reconciler.settled()
@@ -171,7 +171,7 @@ class Resolver:
             raise self.redirect.error
 
     async def stop(self) -> None:
-        """End the redirect before the daemon exits, unless queries wait in systemd's sockets."""
+        """End the redirect before the daemon exits, unless systemd queues the queries for the next daemon."""
         if self._udp is not None:
             self._udp.stop()
         if self.waits and not self._cluster.left.is_set():
@@ -200,6 +200,6 @@ async def _beat(family: int, address: str) -> None:
     """Send the heartbeat that keeps the redirect active (redirect.py)."""
     while True:
         with contextlib.suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as sock:
-            sock.bind((address, 0))  # fails while the host lacks the address, so that nothing leaves the host
+            sock.bind((address, 0))  # fails if the address is not local, so no heartbeat leaves the host
             sock.sendto(b"", (address, 53))
         await trio.sleep_until(wakeups.after(BEAT_S))

@@ -1,4 +1,4 @@
-"""Shares a fixed number of slots fairly between clients. No I/O."""
+"""Divides a limited number of slots (open DNS queries or connections) fairly among clients. No I/O."""
 
 from collections.abc import Callable
 from typing import Generic, TypeVar
@@ -6,11 +6,11 @@ from typing import Generic, TypeVar
 T = TypeVar("T")
 
 PATIENCE_S = 2.5
-"""The age at which a client may evict its own item for a new one. The wait also breaks forwarding loops."""
+"""How long an item must be idle before its own client may evict it. This also breaks DNS forwarding loops."""
 
 
 class Shares(Generic[T]):
-    """A pool of slots. When it is full, the client with the most slots loses its least recently used."""
+    """A pool of slots. When it is full, the client that holds the most loses its least recently used slot."""
 
     def __init__(self, slots: int, evict: Callable[[T], None]) -> None:
         self._free, self._evict = slots, evict

@@ -64,7 +64,7 @@ class TcpServer:
 
         async def receive(stream: trio.SocketStream) -> bytes | None:
             packet = await _receive(stream)
-            # For fairness: one message per client and event loop turn, however many connections it has.
+            # This per-client lock admits one message per event loop turn, so more connections gain nothing.
             async with turn:
                 self._shares.touch(source, scope, trio.current_time())
                 scope.deadline = trio.current_time() + IDLE_S

@@ -1,11 +1,11 @@
-"""Receives DNS queries over UDP, with a kernel queue for each client.
+"""Receives DNS queries over UDP, with a socket (a "queue") for each client.
 
 A client's first query arrives on the listening socket. meshd then binds another socket to the same port and
 connects it to the client's address with port 0, which matches every port of that client. A flood now
 overflows only the flooder's own socket, and the sockets are read in turn.
 
-Each step is done for a whole batch of queries before the next step begins. Sending a packet runs the network
-stack and often the receiving process, after which the interpreter's code is no longer in the CPU's caches.
+meshd reads a whole batch of queries, then looks them all up, and then sends all replies. That is faster,
+because each send runs the network stack and often the receiver, which evicts Python from the CPU's caches.
 """
 
 import contextlib
@@ -50,7 +50,7 @@ class UdpServer:
         self._stopping = False
 
     def stop(self) -> None:
-        """Close the clients' sockets, so that new queries go to the listening ones, which systemd keeps."""
+        """Close the per-client sockets, so that new queries wait in systemd's listening sockets."""
         self._stopping = True
         while self._queues and not self._epoll.closed:
             self._close_queue(next(iter(self._queues)))
@@ -88,10 +88,10 @@ class UdpServer:
                 packet, peer = sock.recvfrom(QUERY_MAX_BYTES + 1)
             except BlockingIOError:
                 self._pacer.forget(sock)
-                client = ""  # an empty queue is not paced
+                client = ""  # the socket is empty, so skip the pacing below
                 break
             except OSError:
-                continue  # the client is gone
+                continue  # an ICMP error for an earlier reply: the client is gone
             reply = replies.get((peer[0], packet[2:]))
             if reply is not None:
                 answers.append((reply.pack(packet), peer))
@@ -171,7 +171,7 @@ class UdpServer:
     def _close_queue(self, client: str) -> None:
         fd = self._queues[client].fileno()
         with contextlib.suppress(OSError):
-            # Stop matching the client's ports, so that no query arrives after the final read.
+            # Reconnect to port 1, so that the client's new queries go to the listening socket instead.
             self._queues[client].connect((client, 1))
         self._read(*self._sockets[fd], BATCH)
         del self._sockets[fd]
@@ -180,7 +180,7 @@ class UdpServer:
             self._refused["queue-full"] += _drops(sock)
 
     def _watch(self, sock: socket.socket, client: str) -> None:
-        with contextlib.suppress(PermissionError):  # the kernel doubles the value
+        with contextlib.suppress(PermissionError):  # may lack CAP_NET_ADMIN; the kernel doubles the size
             sock.setsockopt(socket.SOL_SOCKET, _SO_RCVBUFFORCE, QUEUE_BYTES // 2 if client else QUEUE_BYTES)
         self._epoll.register(sock, select.EPOLLIN)
         self._sockets[sock.fileno()] = sock, sock.getsockname(), client

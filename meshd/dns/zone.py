@@ -1,7 +1,7 @@
 """Decides which names belong to the cluster, and what their records are. No I/O.
 
-meshd is authoritative below mesh.internal and for the reverse names of its subnets. Outside of those, a
-short name (NAME or NAME.NETWORK) overrides only the address records: other record types are relayed.
+meshd is authoritative below mesh.internal and for the reverse names of its subnets. For a short name (NAME or
+NAME.NETWORK, without that domain), it answers only A and AAAA queries, and relays other types.
 """
 
 import functools
@@ -39,7 +39,7 @@ class Client(NamedTuple):
     # The client has only internal networks, so its queries are not relayed: they could leak data.
     internal: bool = False
     namespace: str = ""  # the Kubernetes namespace, if the client is a pod
-    search: tuple[str, ...] = ()  # suffixes that its resolver tries before the bare name, each with a dot
+    search: tuple[str, ...] = ()  # search domains that the client tries before the bare name, as ".example"
 
 
 class ServiceNames(Protocol):
@@ -80,7 +80,7 @@ class Zone:
         if kind == message.PTR and (pointers := self._pointers(name, client)) is not None:
             return _answer(NOERROR if pointers else NXDOMAIN, pointers)
         if kind in _ADDRESS_BYTES:
-            # A name without an address of this family still exists: NXDOMAIN would make musl drop both.
+            # If a name has only the other family, answer NOERROR: after NXDOMAIN, musl discards A and AAAA.
             records = self._addresses(name, kind, client)
             for suffix in client.search:
                 if records is None and name.endswith(suffix):
@@ -135,7 +135,7 @@ class Zone:
         return []
 
     def _exists(self, name: str, client: Client) -> bool:
-        """Return whether a short name has records or names below it. NXDOMAIN denies both (RFC 8020)."""
+        """Return whether a name has records or subdomains. If so, NXDOMAIN would be wrong (RFC 8020)."""
         if not name or name in self._record_names or self._cluster_addresses(name, client) is not None:
             return True
         return any(
@@ -171,7 +171,7 @@ class Zone:
 
 
 def _answer(code: int, records: list[bytes], apex: bytes = b"\0") -> Answer:
-    """Build an answer. An empty one gets an SOA (RFC 2308) for ``apex``, the root zone for short names."""
+    """Build an answer. An empty one gets the SOA record of zone ``apex``, for negative caching (RFC 2308)."""
     authority = b"" if records else message.pack_record(message.SOA, NEGATIVE_TTL_S, _SOA, apex)
     return Answer(code, records, authority)
 

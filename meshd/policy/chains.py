@@ -1,31 +1,35 @@
 """The constant rules of the table ``bridge meshd_policy``. docs/dataplane.md explains the design.
 
 Packets are judged at the isolated endpoint's own bridge port, without conntrack. "in" means towards the
-endpoint and "out" away from it. Every chain and set name starts with ``m_``, which is omitted below.
+endpoint and "out" away from it. A *peer* is the other end of a flow. Each paragraph below describes the
+chains that it starts with. The prefix ``m_`` of chain and set names is omitted.
 
-``sent``, ``bridged``, ``delivered``: the hooks. ``sent`` runs before any address translation, and the other
-two run after the host has routed a packet, so the rules see the addresses that the container sees. A port
-that is not isolated costs one lookup.
+``sent``, ``bridged``, ``delivered``: the base chains. ``sent`` runs before any address translation, and the
+other two run after the host has routed a packet, so the rules see the addresses that the container sees. A
+bridge port that is not isolated costs one lookup.
 
-``stray``: drops the traffic of an isolated endpoint whose port has been renamed, and so is in no set.
+``stray``: drops the traffic of an isolated endpoint whose bridge port has been renamed, and so is in no set.
 
-``requests``: a peer belongs to up to three classes (classes.py): that of its names and labels (``who``), the
-class of all peers, and that of its address range (``ranges``). ``request`` looks each up together with the
-port and the destination. The class is held in the packet's priority, because the mark belongs to services
-and to other programs. A veth clears the priority, so a container cannot choose its class.
+``requests``: peers with the same rights form a numbered *class* (classes.py). A peer is in up to three: one
+by its names and labels (map ``who``), one by its address range (map ``ranges``), and the class of all peers.
+For each, ``request`` looks up (bridge port, class, protocol, destination port). The class is held in the
+packet's priority, because services and other programs use the mark. A veth clears the priority, so a
+container cannot choose its class.
 
-``reply``: a reply passes if the flow that it answers is still allowed. TCP needs no entry per connection: a
-segment without SYN is a reply if it goes to one of the container's client ports, or comes from one of its
-server ports. Ports from 32768 up count as client ports and lower ones as server ports, unless ``roles`` has
-seen the opposite (``serving``, ``calling``). UDP flows are remembered (``flows``).
+``reply``: a reply passes if the flow that it answers is still allowed. UDP flows are remembered in the set
+``flows``. TCP needs no entry per connection: a segment without SYN is a reply if it goes to one of the
+container's client ports, or comes from one of its server ports. Ports from 32768 up count as client ports,
+and lower ones as server ports. The chain ``roles`` watches handshakes, and records the exceptions in the sets
+``serving`` and ``calling``.
 
-``unseen``: ``roles`` misses a connection that is older than the table, or than its endpoint's isolation. So
-if both ports look like client ports, the container's becomes a server port if a rule opens it to the peer.
+``unseen``: handles connections that were opened before the endpoint was isolated or the table existed, so
+that ``roles`` missed the handshake. If both TCP ports are 32768 or higher, and a rule lets the peer connect
+to the container's port, that port is recorded as a server port.
 
-``translated``: with br_netfilter, the bridge translates a packet for a published port of the same network,
-and restores the reply's address only after the last hook. So the translated flow is remembered too.
-Likewise, a backend that calls its own service gets the service's address as the source only after the last
-hook, so its reply is looked up under its own address (``datagram``).
+``translated``: a container may send UDP to a published port that leads back into its own network. With
+br_netfilter, the reply then passes these chains before NAT has restored its source address. So the flow is
+remembered under its translated address too. Likewise, when a backend calls its own service, the request
+passes these chains before SNAT. So ``datagram`` looks the reply up under the backend's own address.
 """
 
 from string import Template
@@ -39,13 +43,13 @@ IN, OUT = "in", "out"
 ALL_PEERS = {4: 4, 6: 6}
 """The number of the class of all peers, by IP version."""
 OUTCOMES = {(IN, False): 1, (IN, True): 2, (OUT, False): 3, (OUT, True): 5}
-"""The class numbers under which the kernel counts denied packets, by (direction, audit mode)."""
+"""The keys of the kernel's counters of denied packets, by (direction, audit mode)."""
 OVERFLOW = 7
-"""The class number that counts packets whose flow or TCP port could not be remembered: the set was full."""
+"""The key of the counter of packets whose UDP flow or TCP port was not remembered, because a set was full."""
 FIRST_CLASS = 0x10000
 """The lowest number for a class of peers. Lower ones are reserved, as for ALL_PEERS and OUTCOMES."""
 
-BLOCK_PORTS = 256  # a long range of ports is stored as aligned blocks of this size
+BLOCK_PORTS = 256  # a long port range takes one set element for each aligned block of this many ports
 FIRST_CLIENT_PORT = 32768  # the start of Linux's default ip_local_port_range
 FLOW_S = 180
 FLOWS_MAX = 262_144  # remembered UDP flows, per direction and IP version
@@ -64,9 +68,9 @@ def _set(*key: str) -> SetSpec:
 def _sets() -> dict[str, SetSpec]:
     roles = _set(_PORT, _NUMBER)._replace(learned=True, size=ROLES_MAX)
     sets = {
-        "watched": _set(_PORT),  # the ports that are isolated in any direction and mode
-        "macs": _set("ether_addr"),  # the MACs of the endpoints that are in enforced_in or enforced_out
-        "related": _set(_PORT, _CLASS),  # the classes that have any permit, in either direction
+        "watched": _set(_PORT),  # the bridge ports of all isolated endpoints
+        "macs": _set("ether_addr"),  # the MACs of the endpoints that are isolated and not merely audited
+        "related": _set(_PORT, _CLASS),  # (bridge port, class of peers) pairs that any rule connects
         "serving": roles,
         "calling": roles,
         "totals": _set(_CLASS)._replace(learned=True, counted=True, size=16),
@@ -91,9 +95,9 @@ def _sets() -> dict[str, SetSpec]:
             f"checkers{version}": _set(address),  # the sources of health checks
             f"services{version}": _set(address),
             f"who{version}": SetSpec(FAMILY, (address,), (_CLASS,)),
-            # The key is the endpoint's own subnet, and then the peer's range.
+            # Maps (the endpoint's subnet, a range of peer addresses) to the class number of those peers.
             f"ranges{version}": SetSpec(FAMILY, (address, address), (_CLASS,), interval=True),
-            # The key ends with the endpoint's own port number, and then the peer's.
+            # Allowed UDP flows: (bridge port, peer's address, endpoint's UDP port, peer's UDP port).
             f"flows_{IN}{version}": flows,
             f"flows_{OUT}{version}": flows,
             f"denied{version}": _set(_PORT, _CLASS, address, _PROTOCOL, _NUMBER)._replace(**denied),  # type: ignore[arg-type]
@@ -285,7 +289,7 @@ _ACCESSORY = Template("""
 		$cls set $own . $peer map @m_ranges$v iifname . $cls @m_related $cls set 0:0 accept
 	}
 """)
-"""ICMP errors and later fragments have no ports. They may go to any peer that has a permit either way."""
+"""ICMP errors and non-first fragments have no ports. They may go to peers that a rule links to the sender."""
 
 _DISCOVERY = (
     "icmpv6 type { nd-router-solicit, nd-router-advert, nd-neighbor-solicit, nd-neighbor-advert, "

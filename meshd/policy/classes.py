@@ -1,8 +1,9 @@
-"""Turns one network's permits into set elements for the isolated endpoints on this host. No I/O.
+"""Turns one network's policy into nftables set elements for the isolated endpoints on this host. No I/O.
 
-Peers that the same selectors match have the same rights, so they form a class, which has a number in the
-kernel. A new peer then adds one element for its address, and a new permit one element for each pair of a
-local endpoint and a class that it matches. Neither depends on the number of other peers and permits.
+A *peer* is the other end of a flow, and a *permit* is a rule reduced to one source, destination and port
+range. Peers that match the same selectors have the same rights, so they form a *class*, which the kernel
+knows by a number. A new peer adds only one element, which maps its address to its class. A new permit adds
+one element for each (local endpoint, class) pair that it applies to, however many peers the class has.
 """
 
 import hashlib
@@ -38,7 +39,7 @@ Targets = tuple[tuple[tuple[str, int], int], ...]
 
 
 class Class(NamedTuple):
-    """The peers of one IP version that have the same rights."""
+    """The remote ends (peers) of one IP version that match the same selectors, and so the same rules."""
 
     version: int
     selectors: frozenset[Selector]
@@ -46,7 +47,7 @@ class Class(NamedTuple):
 
 
 class Side(NamedTuple):
-    """One address of a local endpoint, in a direction in which it is isolated."""
+    """One address of a local endpoint, paired with a direction in which the endpoint is isolated."""
 
     port: str  # the name of its bridge port
     way: str  # IN or OUT
@@ -54,7 +55,7 @@ class Side(NamedTuple):
 
 
 class Opening(NamedTuple):
-    """One permit, applied to a local endpoint and a class of peers. The ruleset groups set elements by it."""
+    """The ports that a rule opens between one local endpoint and one class of peers. Owns set elements."""
 
     side: Side
     peers: Class
@@ -76,7 +77,7 @@ class Index(Generic[K, V]):
             self._sets.setdefault(key, set()).add(value)
 
     def remove(self, keys: Iterable[K], value: V) -> None:
-        """Reverse ``add``."""
+        """Remove a value from the set of each key."""
         for key in keys:
             self._sets[key].discard(value)
             if not self._sets[key]:
@@ -84,9 +85,9 @@ class Index(Generic[K, V]):
 
 
 class ClassNumbers:
-    """Numbers the classes of all networks.
+    """Assigns each class of peers the number that stands for it in the kernel, unique across networks.
 
-    A number is a hash of its class, so a restarted daemon agrees with the elements that are in the kernel.
+    The number is a hash of the class, so a restarted daemon computes the numbers that the kernel already has.
     """
 
     def __init__(self) -> None:
@@ -109,7 +110,7 @@ class ClassNumbers:
 
 
 class NetworkElements:
-    """The elements of one network. Report changes with the ``put`` methods, and then call ``flush``."""
+    """One network's policy as set elements. Report changes with the ``put`` methods, then call ``flush``."""
 
     def __init__(self, ruleset: Ruleset, numbers: ClassNumbers, id_: NetworkId, policy: Policy) -> None:
         self._ruleset = ruleset
@@ -120,7 +121,7 @@ class NetworkElements:
         self._peers: dict[Hashable, tuple[tuple[Peer, ...], Targets | None]] = {}
         self._by_term: Index[str, Hashable] = Index()  # peers, by each of their names and labels
         self._services: set[Hashable] = set()
-        self._selectors = set(policy.selectors)  # the selectors that the peers were classified by
+        self._selectors = set(policy.selectors)  # the selectors in use at the last ``flush``
         self._classes_of: dict[Hashable, tuple[Class, ...]] = {}
         self._members: Index[Class, Hashable] = Index()
         self._number_of: dict[Class, int] = {}
@@ -137,7 +138,7 @@ class NetworkElements:
         self._join(ANY, [Class(version, frozenset([ANY])) for version in ALL_PEERS])
 
     def put_network(self, network: Network | None) -> bool:
-        """Note the network's subnets, which define ``host`` and ``outside``. Return whether they changed."""
+        """Note the subnets, which define the selectors ``host`` and ``outside``. Return True on a change."""
         subnets = network.subnets if network else ()
         if subnets == self._subnets:
             return False
@@ -147,7 +148,10 @@ class NetworkElements:
         return True
 
     def put_peer(self, key: Hashable, peers: Iterable[Peer], targets: Targets | None = None) -> None:
-        """Set the addresses of an endpoint, or of a service with ``targets``. Empty ``peers`` remove it."""
+        """Set the addresses (``peers``) of the endpoint or service ``key``, or remove it if there are none.
+
+        ``targets`` is given only for a service, and maps its ports to those of its backends.
+        """
         if key in self._peers:
             self._by_term.remove(_terms(self._peers.pop(key)[0]), key)
             self._services.discard(key)
@@ -179,7 +183,7 @@ class NetworkElements:
         for permit in permits - {each for each in permits if each in self._policy.permits}:
             self._close(permit)
         self._follow_selectors({end for permit in permits for end in permit[:2]})
-        peers, self._stale_peers = self._stale_peers, set()  # an emptied set would stay slow to iterate over
+        peers, self._stale_peers = self._stale_peers, set()  # a new set: a cleared one stays slow to iterate
         for key in peers:
             self._classify(key)
         if self._stale_ranges:
@@ -198,7 +202,7 @@ class NetworkElements:
             self._ruleset.put((self._id, key), {})
 
     def _follow_selectors(self, selectors: Iterable[Selector]) -> None:
-        """Mark the peers whose class changes because a selector came into use or went out of use."""
+        """Mark peers for reclassification if they match a selector that rules have begun or ceased to use."""
         changed = {
             each for each in selectors if (each in self._selectors) != (each in self._policy.selectors)
         }
@@ -220,7 +224,7 @@ class NetworkElements:
         self._sides_with.add(((side.way, each) for each in selectors - before), side)
 
     def _classify(self, key: Hashable) -> None:
-        """Put a peer's addresses into their classes. A peer without rights of its own needs no element."""
+        """Map the addresses of an endpoint or service to their classes, if any selector singles them out."""
         addresses, targets = self._peers.get(key, ((), None))
         classes: dict[bytes, Class] = {}
         wanted: Elements = {}
@@ -228,7 +232,7 @@ class NetworkElements:
             selectors, version = self._policy.selectors.matching(peer), version_of(peer.ip)
             if targets is None:
                 selectors = frozenset(each for each in selectors if each.form not in _BY_ADDRESS)
-            else:  # a service matches only its own class, because no other class maps its ports
+            else:  # a service's class also covers CIDRs and "*", because their classes lack its port mapping
                 wanted[self._ruleset.key(f"services{version}", peer.ip)] = b""
             if key == HOST:
                 wanted[self._ruleset.key(f"checkers{version}", peer.ip)] = b""
@@ -327,7 +331,7 @@ def version_of(ip: bytes) -> int:
 
 
 def _ends(permit: Permit, way: str) -> tuple[Selector, Selector]:
-    """Return a permit's selectors for the local endpoint and for its peer."""
+    """Return a rule's two selectors in the order (local endpoint, remote end) for the direction ``way``."""
     return (permit.destination, permit.source) if way == IN else (permit.source, permit.destination)
 
 
@@ -338,9 +342,9 @@ def _terms(peers: tuple[Peer, ...]) -> set[str]:
 
 
 def _port_keys(ports: Ports, targets: Targets | None) -> Iterator[tuple[str, int]]:
-    """Yield the set and the port number of each element that a range of ports needs.
+    """Yield (set name, port number) for each set element that is needed to allow a range of ports.
 
-    A caller addresses a service by its own ports, whereas permits name the ports of its backends.
+    ``ports`` are backend ports. For a service (``targets``), yield the service ports that map to them.
     """
     if targets is not None:
         yield from (("ports", own) for (protocol, own), target in targets if ports.covers(protocol, target))
@@ -357,9 +361,9 @@ def address_ranges(
     selectors: Iterable[Selector],
     subnets: Iterable[ipaddress.IPv4Network | ipaddress.IPv6Network],
 ) -> Iterator[tuple[bytes, bytes, Class]]:
-    """Split the addresses that CIDRs and ``outside`` match into disjoint ranges, each with its class."""
+    """Split the CIDR and ``outside`` selectors into disjoint address ranges: (first, last, peer class)."""
     size = 4 if version == 4 else 16
-    spans: list[tuple[int, int, Selector | None]] = []  # None marks addresses that are not outside
+    spans: list[tuple[int, int, Selector | None]] = []  # (start, end, selector); None: a gap in ``outside``
     for selector in selectors:
         if selector == OUTSIDE:
             spans.append((0, 1 << 8 * size, OUTSIDE))

@@ -29,7 +29,7 @@ ISOLATABLE = (Form.ANY, Form.LABELS, Form.NAME, Form.NAME_OR_SERVICE)
 
 
 class Mode(enum.IntEnum):
-    """What happens to an endpoint's traffic in one direction if no rule allows it. The highest wins."""
+    """What happens to an endpoint's traffic if no rule allows it. The strictest isolation wins."""
 
     OPEN = 0
     AUDIT = 1  # the packets are counted as denied, but still delivered
@@ -37,14 +37,14 @@ class Mode(enum.IntEnum):
 
 
 class Delta(NamedTuple):
-    """The permits that one change added and removed."""
+    """The permits (rules in expanded form, see rules.py) that one change to a policy added and removed."""
 
     added: tuple[Permit, ...] = ()
     removed: tuple[Permit, ...] = ()
 
 
 class Policy:
-    """The isolations, rules and services of one network. A change's cost is independent of their number.
+    """The isolations, rules and services of one network, indexed so that a change never scans all rules.
 
     Callers must not modify the attributes, nor the sets that the methods return.
     """
@@ -132,7 +132,7 @@ class Policy:
 
     # --- look-ups -------------------------------------------------------------------------------------------
     def mode(self, peer: Peer, direction: str) -> Mode:
-        """Return a peer's isolation mode. An endpoint still waiting for labels matches every isolation."""
+        """Return an endpoint's isolation mode. Until its labels are known, every isolation applies to it."""
         if peer.role is not Role.ENDPOINT:
             return Mode.OPEN
         modes = (
@@ -188,8 +188,9 @@ class Verdict(NamedTuple):
 def decide(policy: Policy, source: Peer, destination: Peer, protocol: str, port: int) -> Verdict:
     """Decide whether ``source`` may open a flow to a port of ``destination``. Replies always pass.
 
-    ``port`` is 0 for ICMP. A call through a service is decided twice, both times for the backends' port: at
-    the caller for the service's address (Served.peer), and at the backend for the backend.
+    ``port`` is 0 for ICMP. A connection through a service needs two decisions, both with the backend's port.
+    The client's host decides with the service's address as the destination (Served.peer), and the backend's
+    host decides with the backend as the destination.
     """
     to_resolver = destination.resolver or destination.role is Role.DAEMON
     if source.role is Role.DAEMON or (to_resolver and protocol in (TCP, UDP) and port == DNS_PORT):

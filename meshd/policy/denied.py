@@ -1,4 +1,4 @@
-"""Names the flows that the kernel has counted as denied, and collects them from all hosts."""
+"""Collects the denied flows from all hosts' kernel counters, and resolves their addresses to names."""
 
 from collections import Counter
 from collections.abc import Iterator
@@ -20,15 +20,16 @@ from meshd.runtime.tables import Tables
 
 QUERY = "policy-denied"
 FLOWS_MAX = 2000  # limit on the flows that one host reports; a port scan produces far more
-CALLERS_MAX = 3  # with more outside addresses than this at one port, the suggested rule says `outside`
+CALLERS_MAX = 3  # if more external addresses are denied on one port, suggest one rule for `outside`
 
 
 class DeniedFlow(msgspec.Struct, frozen=True, rename={"source": "from", "destination": "to"}):
-    """The packets from one end to a port of another that no rule allowed.
+    """A flow that no rule allowed, with its packet count.
 
-    ``from`` and ``to`` are the names of endpoints or services, ``host``, or addresses. ``host`` is the host
-    that counted the packets, and ``direction`` the isolation that applied. ``remedy`` is the command that
-    would allow the flow, using the two selectors. It is empty if an endpoint no longer exists.
+    ``from`` and ``to`` are each an endpoint's or service's name, an address, or the word "host". The field
+    ``host`` names the host that counted the packets. ``direction`` says whether ingress or egress isolation
+    denied them. ``remedy`` is the command that would allow the flow from ``from_selector`` to
+    ``to_selector``. It is empty if an endpoint no longer exists.
     """
 
     network: str
@@ -96,7 +97,7 @@ async def answer(cluster: Cluster, body: bytes) -> Denials:
 
 
 def _named(cluster: Cluster, network: NetworkId, entries: list[Denied]) -> Iterator[tuple[DeniedFlow, int]]:
-    """Yield each flow with its packets. Flows that differ only in the address family are equal."""
+    """Yield each denied flow with its packet count. Its IPv4 and IPv6 entries yield equal ``DeniedFlow``s."""
     policy, shown = cluster.part(Policies).of(network), cluster.networks.shown(network) or ""
     others = _parties(cluster, network, policy, {each.peer_ip for each in entries})
     outsiders = Counter(

@@ -92,7 +92,7 @@ class Editor:
                 yield from policy.rules.items()
 
     def records_of(self, step: Step, *, local: bool) -> list[Item]:
-        """Return the records that carry out a step on one network."""
+        """Return the records and tombstones that add and remove a step's rules and isolations."""
         me, now_ms = self._cluster.me, self._cluster.wall_ms()
         items = [
             records.written(each, self._stored(each, local=local), me, local=local, now_ms=now_ms)

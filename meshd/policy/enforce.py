@@ -1,4 +1,4 @@
-"""Feeds the cluster's records to the policy's table, and reads back what the kernel has denied."""
+"""Feeds record changes to the policy's nftables table, and reads back what the kernel has denied."""
 
 import contextlib
 import sys
@@ -22,8 +22,8 @@ REFUSED = AlarmKind("policy-refused", check="policy", fatal=True)
 LOST = AlarmKind("policy-lost", check="policy")
 FULL = AlarmKind("policy-flows-full", check="policy")
 
-PRUNE_S = 600.0  # interval at which ``Enforcer.prune`` deletes the kernel's stale TCP port entries
-FULL_SHOWN_S = 300.0  # how long the FULL alarm stays after a flow set last overflowed
+PRUNE_S = 600.0  # how often to delete the TCP ports that the kernel has noted for formerly isolated endpoints
+FULL_SHOWN_S = 300.0  # how long the FULL alarm lasts after the kernel last had no room to remember a flow
 
 
 class Enforcer:
@@ -34,14 +34,14 @@ class Enforcer:
         self.tables = PolicyTables(
             cluster.me, policies, cluster.networks, cluster.endpoints, cluster.attachments
         )
-        self._totals = Counter[int]()  # packets since the daemon started, by their number in OUTCOMES
+        self._totals = Counter[int]()  # denied packets since the daemon started, by chains.OUTCOMES key
         self._last_read: dict[int, int] | None = None
         self._full_at = float("-inf")
 
     def totals(self) -> dict[tuple[str, bool], int]:
-        """Return how many packets were denied, by direction and by whether they were only audited.
+        """Return the number of denied packets since the daemon started, by (direction, audit mode).
 
-        The numbers are as old as the last round of housekeeping, and start at 0 with the daemon.
+        The kernel's counters are read periodically (``maintain``), so the numbers lag behind.
         """
         return {(DIRECTIONS[way], audit): self._totals[number] for (way, audit), number in OUTCOMES.items()}
 
@@ -53,7 +53,7 @@ class Enforcer:
         return [*parse_denied(found, {port.name: id_ for id_, port in self.tables.ports.items()})]
 
     async def maintain(self) -> None:
-        """Forget deleted ports, read the counters and update the alarms. Raises KernelError."""
+        """Forget deleted bridge ports, read the packet counters and update alarms. Raises KernelError."""
         cluster, tables = self._cluster, self.tables
         tables.release_lost()
         self._update_alarms()
@@ -82,7 +82,7 @@ class Enforcer:
         self._last_read = counters
 
     async def prune(self) -> None:
-        """Forget the TCP client and server ports of endpoints no longer isolated. Raises KernelError."""
+        """Delete formerly isolated endpoints' TCP ports from the kernel's sets. Raises KernelError."""
         reconciler, tables = self._cluster.reconciler, self.tables
         for name in ("serving", "calling") if tables.ports else ():
             found = await reconciler.learned(tables, name)

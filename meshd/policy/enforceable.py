@@ -41,7 +41,7 @@ async def check_isolation(cluster: Cluster, network_id: NetworkId, network: Netw
 
 
 async def answer(tables: Tables, body: bytes) -> list[str]:
-    """Name this host's forwarding endpoints on a network."""
+    """Answer a query for the local endpoints on a network that may forward packets, and so evade policy."""
     return _forwarders(tables, msgspec.json.decode(body, type=bytes))
 
 
@@ -51,7 +51,7 @@ def _forwarders(tables: Tables, network: NetworkId) -> list[str]:
 
 
 def update_alarms(cluster: Cluster, policies: Policies) -> None:
-    """Raise alarms for isolations that a rollback, a join or a partition has made unenforceable."""
+    """Raise alarms if an isolation can be evaded, through a host with an old meshd or a router endpoint."""
     isolated = [
         id_ for id_, policy in policies.networks.items() if policy.isolations and id_ in cluster.networks
     ]

@@ -30,11 +30,11 @@ _EVERYWHERE = {4: ipaddress.ip_network("0.0.0.0/0"), 6: ipaddress.ip_network("::
 
 
 class Party(NamedTuple):
-    """One end of a flow, with a name for the operator."""
+    """One end of a flow, with the name that messages show for it."""
 
     name: str
     peer: Peer
-    service: str = ""  # the service through which it is called, if any
+    service: str = ""  # if this party is a backend that is reached through a service, that service's name
     # No endpoint matched, so this party is a stand-in with only the selector's name or labels.
     imagined: bool = False
 
@@ -60,9 +60,10 @@ class Scene(NamedTuple):
     def examine(
         self, source: Selector, destination: Selector, ports: Ports, *, direct: bool = False
     ) -> list[Outcome]:
-        """Decide a sample flow for each distinct case of the selectors and ``ports``. Raises BadRequest.
+        """Judge the flows from ``source`` to ``ports`` of ``destination``. Raises BadRequest.
 
-        With ``direct``, that includes the flows that bypass a service and go straight to its backends.
+        Of the flows that the policy treats alike, only one sample is judged. With ``direct``, flows that
+        bypass a service and go straight to its backends are judged too.
         """
         callers, called = self.parties(source), self.parties(destination)
         outcomes = [
@@ -95,7 +96,10 @@ class Scene(NamedTuple):
             yield self._outcome(source, destination._replace(service=""), each)
 
     def _entered(self, source: Party, destination: Party, asked: Ports) -> Ports:
-        """Return the service's port if ``asked`` can only mean a host port that the service publishes."""
+        """Translate a published host port to the service's port. Return any other ``asked`` unchanged.
+
+        A number that is also a port of the service or its backends is not translated.
+        """
         service = self.policy.services.get(destination.service)
         if service is None or source.peer.role not in (Role.OUTSIDE, Role.HOST) or asked.first != asked.last:
             return asked
@@ -109,7 +113,7 @@ class Scene(NamedTuple):
         return asked
 
     def _outcome(self, source: Party, destination: Party, port: Ports) -> Outcome:
-        """Decide one flow. If it is for a port of the destination's service, it goes through the service."""
+        """Judge one flow. If the destination's service has this port, judge it as a call to the service."""
         service = self.policy.services.get(destination.service)
         target = None if service is None else service.targets.get((port.protocol, port.first))
         verdict = decide(self.policy, source.peer, destination.peer, port.protocol, target or port.first)
@@ -125,7 +129,7 @@ class Scene(NamedTuple):
         return Outcome(source, destination, Ports(port.protocol, target, target), both)
 
     def parties(self, selector: Selector) -> list[Party]:
-        """Return one party for each group of a selector's peers that the policy treats alike."""
+        """Return one sample from each group of endpoints or addresses that match and have the same rights."""
         kinds: dict[object, Party] = {}
         for party in self._all_parties(selector):
             peer, policy = party.peer, self.policy
@@ -159,7 +163,7 @@ class Scene(NamedTuple):
                     yield Party(endpoint.name, peer)
 
     def _addresses(self, selector: Selector) -> Iterator[Party]:
-        """Yield sample non-endpoint addresses: at least one per range that the policy's CIDRs delimit."""
+        """Yield sample non-endpoint addresses: the gateways, and one at each boundary of a policy CIDR."""
         subnets = [ipaddress.ip_network(subnet.cidr) for subnet in self.network.subnets]
         prefixes: list[_Prefix] = [*subnets, *(_EVERYWHERE[each.version] for each in subnets)]
         prefixes += (
@@ -184,7 +188,7 @@ class Scene(NamedTuple):
                 yield Party(peer.role.value, peer)
 
     def _ports(self, source: Party, destination: Party, asked: Ports) -> list[Ports]:
-        """Return one port from each range within ``asked`` that the policy treats alike."""
+        """Split ``asked`` into port ranges with a uniform verdict, and return one sample port from each."""
         policy, service = self.policy, self.policy.services.get(destination.service)
         flows = {(ICMP, 0), (TCP, 1), (UDP, 1), (asked.protocol or ICMP, asked.first)}
         flows |= {
@@ -254,7 +258,7 @@ def explain(outcome: Outcome) -> str:
 
 
 def imagined_note(outcomes: Iterable[Outcome]) -> str:
-    """Point out ends that were judged without a running endpoint, or return ""."""
+    """Return a note that names the selectors which matched no running endpoint, or "" if all matched."""
     names = {
         party.name
         for each in outcomes

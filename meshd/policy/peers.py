@@ -27,7 +27,7 @@ class Peer(NamedTuple):
     """One end of a flow."""
 
     role: Role
-    ip: bytes = b""  # packed; b"" stands for an address that no CIDR contains
+    ip: bytes = b""  # packed; b"" if unspecified, and then no CIDR selector matches
     names: tuple[str, ...] = ()  # name and aliases, in lower case
     labels: tuple[str, ...] = ()  # sorted "key=value"
     pending: bool = False  # the container runtime may still add names and labels

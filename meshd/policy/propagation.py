@@ -19,15 +19,15 @@ T = TypeVar("T")
 
 CAPABILITY = "policy"
 QUERY = "policy-has"
-ARRIVES_S = 4.0  # how long a host waits for a change; enough for anti-entropy to repair a lost datagram
+ARRIVES_S = 4.0  # how long a host waits for a change to arrive; enough to repair a lost gossip datagram
 ANSWERS_S = ARRIVES_S + 1
 POLL_FIRST_S, POLL_LAST_S = 0.002, 0.1
 HOSTS_AT_ONCE = 64
-# Records per commit: signing this many takes 30 ms, and their versions fit in one query.
+# Records per commit. Signing this many takes 30 ms, and one query to another host can list them all.
 RECORDS_AT_ONCE = 250
 HOSTS_NAMED = 5
 
-_Stamps = list[tuple[int, bytes, int, int]]  # kind, id, and the version's incarnation and counter
+_Stamps = list[tuple[int, bytes, int, int]]  # per record: kind, id, version.incarnation, version.counter
 
 
 async def ask_each(
@@ -39,7 +39,7 @@ async def ask_each(
 
     async def one(host: HostId) -> None:
         async with limiter:
-            with suppress(Unavailable), trio.move_on_after(ANSWERS_S):  # the caller names the missing hosts
+            with suppress(Unavailable), trio.move_on_after(ANSWERS_S):  # callers report hosts that time out
                 answers[host] = await queries.ask(cluster, host, name, question, shape)
 
     async with trio.open_nursery() as nursery:
@@ -62,7 +62,7 @@ def named(tables: Tables, hosts: Iterable[HostId]) -> str:
 
 
 class Rollout:
-    """Commits one command's changes and awaits each host's confirmation. A silent host is awaited once."""
+    """Commits a command's changes and waits for all hosts to confirm, except those that timed out earlier."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
@@ -101,7 +101,7 @@ class Rollout:
 
 
 async def answer(tables: Tables, programmed: Callable[[], Awaitable[str]], body: bytes) -> str:
-    """Wait until this host has the records and has programmed them. Return the kernel's error, or ""."""
+    """Wait until the records listed in ``body`` have arrived and are in the kernel. Return any error text."""
     missing, pause = msgspec.json.decode(body, type=_Stamps), POLL_FIRST_S
     deadline = trio.current_time() + ARRIVES_S
     while missing := [stamp for stamp in missing if not _has(tables, *stamp)]:

@@ -2,10 +2,10 @@
 
 A record's id is a hash of its content, so hosts that write concurrently never overwrite each other.
 
-Records arrive in any order, and a host that has only some of them must not allow more than the operator
-ever did. For rules that holds by itself, because each only allows. But the end of one isolation could
-overtake the isolation that replaces it. So an isolation's tombstone lists the isolations that its writer
-knew, and takes effect only on a host that has those too.
+Records arrive in any order, and a host that has only some of them must not allow more than the operator ever
+did. A missing rule is safe, because rules only allow. But if isolation B replaces A, the tombstone of A could
+arrive before B and leave the endpoints open. So an isolation's tombstone lists the isolations that remain,
+and a host ignores the tombstone until it has them all.
 """
 
 import hashlib
@@ -43,10 +43,10 @@ def kind_of(entry: Entry, *, local: bool) -> Kind:
 
 
 def written(entry: Entry, before: Item | None, writer: HostId, *, local: bool, now_ms: int = 0) -> Item:
-    """Return the record that adds an entry. ``before`` is its tombstone, if there is one.
+    """Return the record that adds a rule or an isolation. ``before`` is its tombstone, if there is one.
 
-    The version comes from the wall clock, so that the record outranks an old tombstone that this host has
-    missed. A tombstone adds only 1, and so removes only the record that its writer has seen.
+    The version is the wall-clock time, so that the record outranks an old tombstone that this host has
+    missed. A tombstone's version is only 1 above its record's, so it never removes a later re-creation.
     """
     counter = max(now_ms, 0 if before is None else before.version.counter + 1)
     return Item(kind_of(entry, local=local), id_of(entry), Version(0, counter, writer), entry)
@@ -91,7 +91,8 @@ class Policies:
         item, id_ = change.item, change.key.id
         body, before = getattr(item or change.before, "body", None), getattr(change.before, "body", None)
         if isinstance(body, Entry) and isinstance(before, Entry) and before.network != body.network:
-            self.follow(Change(change.key, None, change.before))  # only a forged record changes its network
+            # The record has moved to another network (only a forged one can): remove it from the old one.
+            self.follow(Change(change.key, None, change.before))
         if isinstance(body, Rule):
             live = item is not None and not item.dead
             delta = self._policy(body.network).put_rule(id_, body if live else None)
@@ -125,7 +126,7 @@ class Policies:
 
 
 def _in_force(items: Mapping[bytes, Item]) -> dict[bytes, Isolation]:
-    """Return the live isolations, plus removed ones whose tombstone lists a record not yet received."""
+    """Return the isolations to enforce. A tombstone counts only once the records it lists have arrived."""
 
     def has(id_: bytes, counter: int) -> bool:
         return id_ in items and items[id_].version.counter >= counter

@@ -40,10 +40,10 @@ def isolations_of(
     egress: bool,
     audit: bool,
 ) -> list[Isolation]:
-    """Validate an isolation and return one body per selector and direction. Raises BadRequest.
+    """Validate an isolation and return one record body per selector and direction. Raises BadRequest.
 
-    A service is recorded as the selector of its backends, so that they stay isolated whatever happens to the
-    service.
+    If ``select`` names a service, the selector of its backends is isolated too. The backends then stay
+    isolated if the service is changed or removed.
     """
     selector = parse_selector(select)
     if selector.form not in ISOLATABLE:
@@ -57,13 +57,13 @@ def isolations_of(
 
 
 def _isolated_text(selector: Selector) -> str:
-    """Return an isolation's selector text. Only a name like a keyword or address keeps "name:"."""
+    """Format a selector for a record. "name:" is kept only if the name looks like a keyword or an address."""
     plain = selector.form is Form.NAME and selector.value not in KEYWORDS and not selector.value[0].isdigit()
     return selector.value if plain else str(selector)
 
 
 def other_mode(isolation: Isolation) -> Isolation:
-    """Return the isolation that this one replaces: the same, but with audit mode switched."""
+    """Return the same isolation with audit mode toggled. Adding either of the two replaces the other."""
     return msgspec.structs.replace(isolation, audit=not isolation.audit)
 
 

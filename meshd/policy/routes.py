@@ -45,7 +45,7 @@ class AllowRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True, rena
 
 
 class PolicyEntry(msgspec.Struct, frozen=True, rename=FROM_TO):
-    """An isolation, with ``select``, ``direction`` and ``audit``, or a rule, with the other fields."""
+    """An isolation or a rule. Only isolations have ``select``, ``direction`` and ``audit``."""
 
     id: str
     network: str
@@ -59,7 +59,7 @@ class PolicyEntry(msgspec.Struct, frozen=True, rename=FROM_TO):
 
 
 class PolicyChange(msgspec.Struct, frozen=True):
-    """The entries that a request added or found.
+    """The rules or isolations that a request added, or that already existed.
 
     ``warnings`` name hosts where they may not be in force. ``notes`` say if an isolation selects no endpoint.
     """

@@ -1,4 +1,4 @@
-"""Reduces rules to permits, which name no service and have one range of ports each. No I/O."""
+"""Expands each rule into *permits*: simpler rules with one port range and no service names. No I/O."""
 
 from collections.abc import Mapping
 from typing import NamedTuple
@@ -25,17 +25,17 @@ class Served(NamedTuple):
     ips: tuple[bytes, ...] = ()  # the service's addresses
 
     def peer(self, ip: bytes = b"") -> Peer:
-        """Describe the service's address as a peer that has the name or labels common to all backends."""
+        """Describe the service's address as one end of a flow, with the name or labels that it selects."""
         if self.backends.form is Form.LABELS:
             return Peer(Role.SERVICE, ip, labels=tuple(self.backends.value.split(",")))
         return Peer(Role.SERVICE, ip, names=(self.backends.value,))
 
 
 def expand(rule: Rule, services: Mapping[str, Served]) -> frozenset[Permit]:
-    """Return a rule's permits. ``services`` are those of its network, by name.
+    """Expand a rule into permits. ``services`` are those of its network, by name.
 
-    A service only adds permits, so a host that lacks its record allows less. A rule that only a later
-    version can read allows nothing.
+    Resolving a service's name only adds permits, so a host that has not received the service allows less,
+    never more. A rule that only a later version of meshd can read allows nothing.
     """
     try:
         source, destination = parse_selector(rule.source), parse_selector(rule.destination)
@@ -62,7 +62,7 @@ def _service(selector: Selector, services: Mapping[str, Served]) -> Served | Non
 
 
 def _targets(service: Served, ports: Ports) -> list[Ports]:
-    """Return the backends' ports that a rule means by naming a service and ``ports``."""
+    """Translate the ``ports`` of a rule whose destination is a service into the backends' ports."""
     mapped = [
         Ports(protocol, target, target)
         for (protocol, port), target in service.targets.items()

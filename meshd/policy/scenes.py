@@ -36,9 +36,9 @@ BY_NAME = (Form.NAME, Form.NAME_OR_SERVICE)
 class Judgement(msgspec.Struct, frozen=True):
     """The policy's verdict on the flows from one end to another.
 
-    ``allowed`` is true only if all of them are delivered. ``audit`` is true if audit mode is all that lets
-    some through. ``rules`` are the ids of the rules that allow any. ``remedy`` is the command that would
-    allow the flow which ``reason`` describes.
+    ``allowed`` is true only if all the flows are delivered. ``audit`` is true if some are delivered only
+    because of audit mode. ``rules`` are the ids of the rules that allow at least one flow. ``remedy`` is the
+    command that would allow the flow which ``reason`` describes.
     """
 
     allowed: bool
@@ -92,7 +92,7 @@ def judge(cluster: Cluster, source: str, destination: str, port: str, network: s
 def judge_trace(
     cluster: Cluster, source: Endpoint, target: Endpoint | None, ip: str, port: int, *, udp: bool = False
 ) -> Judgement | None:
-    """Judge the flow of a trace: TCP, UDP, or a ping if ``port`` is 0. None if nothing is isolated."""
+    """Judge the flow that `meshctl trace` probes (a ping if ``port`` is 0). None if nothing is isolated."""
     if not cluster.part(Policies).of(source.network).isolations:
         return None
     scene = scene_of(cluster, source.network, None if target is None else [target])
@@ -135,7 +135,7 @@ def _is_on(selector: Selector, scene: Scene) -> bool:
 def _judgement(
     scene: Scene, network: str, outcomes: list[Outcome], asked: Sequence[Selector | None], ports: Ports
 ) -> Judgement:
-    """Sum up the outcomes for the ``asked`` ends and ports, and explain the worst."""
+    """Combine the verdicts on sample flows into one judgement, which explains the most restricted flow."""
     if isolates_ports(scene.network) and any(
         each.source.peer.role is each.destination.peer.role is Role.ENDPOINT for each in outcomes
     ):
@@ -146,7 +146,7 @@ def _judgement(
         reason += "; other flows between them are allowed"
     if note := imagined_note([worst]):
         reason += f" ({note})"
-    # The addresses and ports of an outcome are only samples of a range that was asked about.
+    # The suggested rule covers the whole address or port range that was asked about, not just the sample.
     ends = [
         str(end) if party.peer.role is Role.OUTSIDE and end else selector_for(party.peer, scene.policy)
         for party, end in zip(worst[:2], asked, strict=True)

@@ -1,4 +1,4 @@
-"""Parses the selectors and ports of rules, and finds the selectors that match a peer. No I/O."""
+"""Parses the selectors and ports of rules, and finds the selectors that match one end of a flow. No I/O."""
 
 import enum
 import functools
@@ -108,7 +108,7 @@ class SelectorIndex:
 
     def __init__(self) -> None:
         self._uses: Counter[Selector] = Counter()
-        # How many selectors start with each run of labels: "a=1,b=2" counts under "a=1" and "a=1,b=2".
+        # The number of selectors per leading part of a label list: "a=1,b=2" counts under "a=1" and itself.
         self._label_paths: Counter[str] = Counter()
         self._lengths: Counter[tuple[int, int]] = Counter()  # (IP version, prefix length) of PREFIX selectors
 
@@ -130,7 +130,7 @@ class SelectorIndex:
                 _count(self._label_paths, ",".join(parts[:end]), change)
 
     def matching(self, peer: Peer) -> frozenset[Selector]:
-        """Return the selectors that match a peer. Peers with equal results have equal rights."""
+        """Return the selectors that match one end of a flow. They alone determine which rules apply to it."""
         found = [keyword for keyword in KEYWORDS.values() if matches(keyword, peer)]
         found += (Selector(Form.NAME, name) for name in peer.names)
         found += (Selector(Form.LABELS, path) for path in self._paths("", peer.labels))

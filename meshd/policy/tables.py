@@ -1,4 +1,4 @@
-"""The ruleset that enforces policy: which local ports are isolated, and on which networks. No I/O."""
+"""The nftables ruleset that enforces policy on the bridge ports of isolated local endpoints. No I/O."""
 
 import contextlib
 import ipaddress
@@ -32,8 +32,8 @@ class Port(NamedTuple):
 class PolicyTables(Ruleset):
     """The table ``bridge meshd_policy``. It exists while this host has an isolated endpoint.
 
-    The mappings are the cluster's live views. Changes are only noted when they are reported, and turned into
-    elements before the next write, so a burst of records costs one transaction.
+    The constructor takes the cluster's live lookup tables, not copies. Reported changes are collected, and
+    become set elements just before the next kernel write, so a burst of records costs one transaction.
     """
 
     def __init__(
@@ -47,9 +47,9 @@ class PolicyTables(Ruleset):
         super().__init__("policy", SETS, {FAMILY: CHAINS}, on_attach=self._attaching)
         self.ports: dict[EndpointId, Port] = {}
         self.leaving: set[str] = set()
-        """The ports of removed endpoints. They stay closed until ``port_deleted`` is called."""
+        """The bridge ports of removed endpoints. They stay isolated until ``port_deleted`` is called."""
         self.lost: dict[NetworkId, set[str]] = {}
-        """The ports that keep the rules found at start-up, because their policy's records are lost."""
+        """By network: the bridge ports that keep their old rules, because the policy's records are lost."""
         self.recorded: set[NetworkId] = set()
         """The networks for which this host has an isolation record, even a tombstone."""
         self._me = me
@@ -91,15 +91,15 @@ class PolicyTables(Ruleset):
             self.defer(self._flush)
 
     def port_deleted(self, name: str) -> None:
-        """Forget a port in ``leaving`` whose device no longer exists."""
+        """Remove the set elements of a detached endpoint's bridge port, now that its device is deleted."""
         if name in self.leaving:
             self.leaving.remove(name)
             self.put(name, {})
 
     def keep_inherited(self, inherited: Mapping[Element, bytes]) -> None:
-        """Keep the rules of ports that were isolated although no host has a record of any isolation.
+        """At start-up, keep the rules of isolated bridge ports whose network has no isolation record.
 
-        The records were lost, because ending an isolation leaves a tombstone.
+        Removing an isolation leaves a tombstone. If there is not even a tombstone, the records were lost.
         """
         watched = {port_of(element) for element in inherited if element.set == "watched"}
         for id_, attachment in self._attachments.items():
@@ -111,7 +111,7 @@ class PolicyTables(Ruleset):
             self.put(("lost", network), kept)
 
     def release_lost(self) -> None:
-        """Drop a network's rules in ``lost`` once it has isolation records again or its ports are gone."""
+        """Drop the rules kept by ``keep_inherited`` once a network has isolation records or no such ports."""
         ports = {each.host_if for each in self._attachments.values()} if self.lost else set()
         for network in [*self.lost]:
             if network in self.recorded or ports.isdisjoint(self.lost[network]):
@@ -119,7 +119,7 @@ class PolicyTables(Ruleset):
                 self.put(("lost", network), {})
 
     def _belongs(self, element: Element, network: NetworkId) -> bool:
-        """Return whether a network's ports in ``lost`` need a set element that was found at start-up."""
+        """Return whether a set element found at start-up serves this network's bridge ports in ``lost``."""
         if port := port_of(element):
             return port in self.lost[network]
         if element.set == "macs" or element.set.startswith(("resolvers", "checkers")):
@@ -158,7 +158,7 @@ class PolicyTables(Ruleset):
         return self._coming[id_][0] if id_ in self._coming else self._endpoints.get(id_)
 
     def _on(self, network: NetworkId, recorded: Iterable[EndpointId]) -> set[EndpointId]:
-        """Return ``recorded`` and the endpoints that are being attached to a network."""
+        """Return the ids in ``recorded``, plus those of endpoints still being attached to a network."""
         return {*recorded, *(id_ for id_, (each, _) in self._coming.items() if each.network == network)}
 
     def _flush(self) -> None:
@@ -225,7 +225,7 @@ class PolicyTables(Ruleset):
         return Port(name, endpoint.network, frozenset(sides)) if isolated else None
 
     def _elements_of(self, network: NetworkId) -> NetworkElements:
-        """Return a network's elements. For its first isolated port, all its peers have to be classified."""
+        """Return a network's set elements, building them from its endpoints and services on first use."""
         if network not in self._elements:
             policy = self._policies.of(network)
             self._elements[network] = NetworkElements(self, self._numbers, network, policy)
@@ -249,7 +249,7 @@ class PolicyTables(Ruleset):
 
 
 class Denied(NamedTuple):
-    """The packets of one kind that no rule allowed, within the last hour."""
+    """The denied packets of the last hour for one endpoint, direction, remote address, protocol and port."""
 
     endpoint_id: EndpointId  # the isolated local endpoint
     direction: str  # INGRESS or EGRESS

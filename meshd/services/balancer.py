@@ -1,6 +1,6 @@
-"""Keeps the rulesets' elements in step with the services and their backends. No I/O.
+"""Keeps the nftables set elements for load balancing in step with services and their backends. No I/O.
 
-``refresh`` recomputes one service. Elements are grouped by owner, so that only those that differ are written.
+``refresh`` recomputes one service. The ruleset compares its new and old elements, and writes the difference.
 """
 
 from collections.abc import Collection, Iterator, Mapping, Set
@@ -42,15 +42,16 @@ class Balancer:
         self.stale_flows = flows.StaleFlows()
         self.gone: set[bytes] = set()
         """The addresses of other hosts' backends that were detached since conntrack was last swept."""
-        # Each service's present and former backends. An endpoint that a new selector leaves out stays here
-        # until it is detached, because its open connections still need their way back.
+        # Each service's present and former backends. If a service's selector no longer matches an endpoint,
+        # the endpoint stays here until it is detached, so that its open connections keep working.
         self._routed: dict[ServiceId, dict[EndpointId, Endpoint]] = {}
         self._routed_for: dict[EndpointId, set[ServiceId]] = {}
         self._udp: dict[ServiceId | HostPort, flows.Targets] = {}
-        # The local backends whose replies may have to return through another host, with their services.
+        # The local backends of published services, whose replies return through the host that the client
+        # called.
         self._returning: set[tuple[ServiceId, EndpointId]] = set()
         self._hosts: Collection[HostId] = ()
-        self._entry_hosts: Set[HostId] = frozenset()  # the other hosts whose entry MACs are in the sets
+        self._entry_hosts: Set[HostId] = frozenset()  # the hosts that may forward clients to local backends
 
     def refresh(self, id_: ServiceId) -> None:
         """Recompute the elements of a service that has changed, or whose backends have."""
@@ -67,7 +68,7 @@ class Balancer:
             self.refresh_port(port)
 
     def owner(self, port: HostPort) -> ServiceId | None:
-        """Return the service that gets a published port: the oldest one."""
+        """Return the service that gets a published port. If several publish the port, the oldest wins."""
         services = self._served.services
         return min(
             self.publishers.get(port, ()), key=lambda id_: (services[id_].created_ms, id_), default=None
@@ -91,7 +92,7 @@ class Balancer:
         self._note_udp(port, flows.targets(service, [mapped], backends, host=True))
 
     def endpoint_changed(self, id_: EndpointId, before: Endpoint | None) -> None:
-        """Follow an endpoint that was added, changed or removed. Its services need a ``refresh`` too."""
+        """Handle an added, changed or removed endpoint. The caller must also ``refresh`` its services."""
         after = self._endpoints.get(id_)
         if (before is not None and before.host == self._me) or (after is not None and after.host == self._me):
             self._put_local(id_, after)
@@ -114,7 +115,7 @@ class Balancer:
             self.published.put("hosts", in_published)
 
     def _replace(self, id_: ServiceId, before: Service | None, service: Service | None) -> None:
-        """Follow a change of the service's own record."""
+        """Update the lookup tables and set elements after a service's record has changed."""
         known = service or before
         if known is None:
             return
@@ -179,7 +180,7 @@ class Balancer:
 
     @contextmanager
     def _attaching(self, id_: EndpointId, endpoint: Endpoint, _: Attachment) -> Iterator[None]:
-        """Program a new endpoint before its port exists, so that its first packet can reach a service."""
+        """Program a new endpoint before its veth exists, so that its first packet can reach a service."""
         self._put_local(id_, endpoint)
         try:
             yield
@@ -196,7 +197,7 @@ class Balancer:
 
 
 def _place(endpoint: Endpoint | None) -> tuple[object, ...]:
-    """Return the fields of a backend that its elements depend on."""
+    """Return the fields of a backend that its nftables set elements depend on."""
     return () if endpoint is None else (endpoint.network, endpoint.host, endpoint.mac, endpoint.ips)
 
 

@@ -23,9 +23,9 @@ log = structlog.get_logger("meshd.services")
 
 PERIOD_S = 1.0
 RETRY_S = 0.25  # delay from the start of a failed check to its retry
-OVERLAP_S = 0.4  # how long a usually quick check may go unanswered before its retry starts beside it
-FAILURES_TO_FAIL = 2  # consecutive failures make a backend unhealthy; one success makes it healthy
-CHECKS_PER_S = 200  # rate limit, kept by lengthening the period; bounds CPU time and conntrack entries
+OVERLAP_S = 0.4  # if a usually quick check is unanswered for this long, a second one starts in parallel
+FAILURES_TO_FAIL = 2  # this many failures in a row make a backend unhealthy; one success makes it healthy
+CHECKS_PER_S = 200  # per host, to bound CPU time and conntrack entries; above it, checks run less often
 
 Checks = Mapping[str, Check]
 """An endpoint's checks by service name."""
@@ -83,7 +83,7 @@ class Checker:
             nursery.start_soon(self._watch, id_, *self._running[id_])
 
     async def _watch(self, id_: EndpointId, checks: Checks, scope: trio.CancelScope) -> None:
-        """Run an endpoint's checks, and drop its results for services that no longer check it."""
+        """Run an endpoint's health checks, and remove the results of discontinued checks from its record."""
         with scope:
             async with trio.open_nursery() as nursery:
                 for check in set(checks.values()):  # services with the same check share it
@@ -168,7 +168,8 @@ class Checker:
     async def _write(self, id_: EndpointId, change: Callable[[Endpoint], Endpoint]) -> bool:
         """Change the endpoint's record. Return False if that failed and should be repeated."""
         if not state_is_current(self._cluster):
-            return False  # the record may come from a backup, and a new version could outrank its tombstone
+            # This host's records may come from a backup. An update could then revive a deleted endpoint.
+            return False
         try:
             await amend.update(self._cluster, id_, change)
         except MeshdError as error:

@@ -1,4 +1,4 @@
-"""Carries the balancer's decisions to the kernel, and does the work that set elements cannot express."""
+"""Programs services into the kernel: set elements, routing rules, published ports and conntrack cleanup."""
 
 import itertools
 
@@ -38,7 +38,7 @@ class DataPlane:
         self._free: set[HostPort] = set()  # published ports that were free when this daemon opened them
         self._ports_due = False
         self._alarmed: set[HostPort] = set()
-        self._ruled: set[str] = set()  # the bridges that have routing rules
+        self._ruled: set[str] = set()  # internal networks' bridges that have routing rules
         self._rules_due = True  # the kernel's routing rules may differ from ``_ruled``
         table.listeners.append(self._note)
 
@@ -46,11 +46,11 @@ class DataPlane:
         if self._running:  # defer, so that a burst of endpoint records recomputes each service only once
             self._dirty[id_] = None
             self._changed.set()
-        else:  # at start-up, the elements must be complete before the kernel is compared
+        else:  # at start-up, do not defer: the reconciler would delete the set elements not yet computed
             self._refresh(id_)
 
     def follow_hosts(self) -> None:
-        """Follow the cluster's hosts."""
+        """Tell the balancer which hosts are in the cluster now."""
         self.balancer.set_hosts(self._cluster.hosts)
 
     def _refresh(self, id_: ServiceId) -> None:
@@ -89,7 +89,7 @@ class DataPlane:
             await trio.lowlevel.checkpoint()
 
     async def do_chores(self) -> None:
-        """Check new ports and sweep conntrack after each change, until cancelled."""
+        """After each change, check that newly published ports are free and delete stale conntrack entries."""
         while True:
             await self._chores.wait()
             self._chores = trio.Event()
@@ -141,9 +141,10 @@ class DataPlane:
             self._ruled, self._rules_due = wanted, False
 
     async def _check_ports(self) -> None:
-        """Open the published ports that are free on this host, and report the others.
+        """Start forwarding the published ports that are free on this host, and raise alarms for the others.
 
-        A port that was free stays open if a program binds it later. Otherwise any local user could take it.
+        A service keeps its port if a program binds that port later. Otherwise any local user could disable
+        it.
         """
         balancer, services = self.balancer, self._cluster.served.services
         asked: dict[tuple[int, ...], list[HostPort]] = {}
@@ -163,7 +164,7 @@ class DataPlane:
         self._report({port: taken.get(port, "") for port in checked})
 
     def _report(self, holders: dict[HostPort, str]) -> None:
-        """Raise an alarm for each port that has another holder or a second service, and clear the others."""
+        """Update the alarms for published ports that another program, endpoint or service also uses."""
         cluster, balancer, services = self._cluster, self.balancer, self._cluster.served.services
         alarms = {}
         for port, holder in holders.items():

@@ -62,7 +62,7 @@ class Declared:
         self._open: dict[EndpointId, Declaration] = {}
 
     def declare(self, endpoint: EndpointId, declaration: Declaration) -> None:
-        """Ask for a service on a local endpoint's network."""
+        """Schedule the creation of a declared service on the network of a local endpoint."""
         self._open[endpoint] = declaration
         self._cluster.background(self.apply)
 
@@ -101,7 +101,7 @@ class Declared:
 
 
 def _differences(service: Service, settings: Settings) -> list[str]:
-    """Return the flags of `meshctl service update` for the declared settings that the service lacks."""
+    """Return the `meshctl service update` flags that would give a service its label's ``settings``."""
     flags = []
     for flag, declared, has in (
         ("--port", settings.ports, service.ports),

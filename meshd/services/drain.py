@@ -83,7 +83,7 @@ async def _set_here(cluster: Cluster, id_: EndpointId, draining: bool) -> Draine
 
 
 def _changed(draining: bool, endpoint: Endpoint) -> Endpoint:
-    """Set ``draining``. Undraining also clears STOPPING, for a container that survived its stop signal."""
+    """Set ``draining``. Undraining also clears STOPPING, in case the container survived its stop signal."""
     survived = not draining and endpoint.health == Health.STOPPING
     return msgspec.structs.replace(endpoint, draining=draining, health="" if survived else endpoint.health)
 
@@ -92,7 +92,8 @@ async def connections(cluster: Cluster, id_: EndpointId) -> Connections:
     """Count an endpoint's connections on all live hosts that can have some. Raises NotFound."""
     endpoint, table, hosts = _endpoint(cluster, id_), cluster.part(ServiceTable), {*cluster.alive()}
     published = any(table[each].published for each in table.selecting(id_))
-    # A bridge network's endpoint has no cluster-wide record.
+    # Hosts outside the network see connections only to a published service, and never to a bridge network's
+    # endpoint, which has no cluster-wide record.
     if not published or cluster.store.get(Kind.ENDPOINT, id_) is None:
         hosts &= cluster.endpoints.hosts_on(endpoint.network)
     question = _Question(id_, endpoint.draining)
@@ -112,12 +113,13 @@ async def connections(cluster: Cluster, id_: EndpointId) -> Connections:
 
 
 async def answer_connections(cluster: Cluster, body: bytes) -> int:
-    """Count the connections that this host has translated to an endpoint."""
+    """Count the open connections that this host's DNAT has directed to an endpoint."""
     asked = queries.read(body, _Question)
     endpoint = _endpoint(cluster, asked.endpoint)
     if asked.draining and not endpoint.draining:
         raise Unavailable(f"it has not learnt yet that {endpoint.name} is draining")
-    await cluster.part(DataPlane).settled()  # so that no new connection follows a count of zero
+    # Let the drain reach the kernel first. Otherwise a new connection could start after a count of zero.
+    await cluster.part(DataPlane).settled()
     return await cluster.reconciler.in_kernel_thread(_count, frozenset(endpoint.ips))
 
 

@@ -30,10 +30,11 @@ def address_in(endpoint: Endpoint, version: int) -> bytes | None:
 
 
 def slots(backends: Iterable[Backend], version: int, *, affinity: bool) -> tuple[int, list[bytes]]:
-    """Distribute the active backends over slots. Return the value for ``sizes``, and each slot's address.
+    """Assign the active backends to slots (hash buckets). Return the slot count and each slot's address.
 
     With ``affinity``, each slot goes to the backend with the highest hash (rendezvous hashing). All hosts
-    choose the same one, and when a backend comes or goes, only its own clients move.
+    choose the same one, and when a backend comes or goes, only its own clients move. If there are several
+    backends, the marker AFFINITY is then returned in place of the count.
     """
     active = {each.id: ip for each in backends if each.active and (ip := address_in(each.endpoint, version))}
     ips = list(active.values())
@@ -46,7 +47,7 @@ def slots(backends: Iterable[Backend], version: int, *, affinity: bool) -> tuple
 
 
 def of_service(rules: Ruleset, service: Service, network: Network, backends: Sequence[Backend]) -> Elements:
-    """Return the elements that lead a service's addresses to its active backends."""
+    """Return the set elements that send connections for a service's addresses to its active backends."""
     bridge = names.bridge(service.network)
     found = {rules.key("watched", SERVICES_MAC): b""}
     if network.internal:
@@ -68,9 +69,9 @@ def of_service(rules: Ruleset, service: Service, network: Network, backends: Seq
 def of_host_port(
     rules: Ruleset, service: Service, port: PortMap, backends: Sequence[Backend], me: HostId
 ) -> Elements:
-    """Return the elements of a published port. ``port`` maps it to the backends' port.
+    """Return the set elements of a published port. ``port`` maps the host's port to the backends' port.
 
-    This host's own backends are preferred, except with affinity, where all hosts must choose alike.
+    Local backends are preferred, except with affinity: then every host must give a client the same backend.
     """
     found: Elements = {}
     key = (PROTOCOLS[port.protocol], port.port)
@@ -95,7 +96,7 @@ def _balanced(
 
 
 def of_backend(rules: Ruleset, service: Service, endpoint: Endpoint, me: HostId) -> Elements:
-    """Return the elements that route a backend's packets through this host, whatever its state."""
+    """Return the set elements that make this host route a backend's packets instead of bridging them."""
     found = {rules.key("watched", endpoint.mac): b""}
     own = {family(ip): ip for ip in service.ips}
     for ip in endpoint.ips:
@@ -114,7 +115,7 @@ def of_backend(rules: Ruleset, service: Service, endpoint: Endpoint, me: HostId)
 
 
 def next_hops(published: Ruleset, service: Service, endpoint: Endpoint) -> Elements:
-    """Return the elements that send a local backend's replies to other hosts' clients into the tunnel."""
+    """Return the set elements that send a local backend's replies back to the host that the client called."""
     return {
         published.key(f"next_hops{family(ip)}", own): ip
         for ip in service.ips

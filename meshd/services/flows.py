@@ -1,7 +1,7 @@
-"""Decides which UDP flows must leave their backend. No I/O.
+"""Decides which UDP conntrack entries to delete when a service or its backends change. No I/O.
 
-A UDP flow is never closed: a client that keeps sending from one port keeps its conntrack entry, and with
-it its backend. Deleting the entry makes the next datagram choose again.
+A UDP flow is never closed: while a client keeps sending from one port, its conntrack entry ties it to the
+same backend. Once the entry is deleted, the next datagram is load-balanced afresh.
 """
 
 from collections.abc import Iterable, Mapping, Sequence, Set
@@ -52,11 +52,11 @@ def targets(
 
 
 class StaleFlows:
-    """Collects the changes since conntrack was last swept."""
+    """Collects changes to services' UDP ports, to find the conntrack entries that they have made stale."""
 
     def __init__(self) -> None:
-        self._allowed: Targets = {}  # for open ports: the only targets whose flows stay
-        self._closed: Targets = {}  # for closed ports: the targets whose flows end
+        self._allowed: Targets = {}  # for ports still served: the backends whose flows are kept
+        self._closed: Targets = {}  # for ports no longer served: their former backends
 
     def __bool__(self) -> bool:
         return bool(self._allowed or self._closed)

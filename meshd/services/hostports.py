@@ -14,7 +14,7 @@ from meshd.runtime.cluster import Cluster
 from meshd.services.spec import PROTOCOLS, port_maps
 
 QUERY = "service-ports"
-ANSWERED_WITHIN_S = 3.0  # a host that takes longer checks its ports when the service's record arrives
+ANSWERED_WITHIN_S = 3.0  # wait for each host's answer; a slower host checks the ports once it has the service
 ASKED_AT_ONCE = 32
 NAMED_MAX = 5  # limit on the hosts named in one error or warning
 
@@ -33,7 +33,7 @@ class Taken(msgspec.Struct, frozen=True):
     """A port that a host cannot publish."""
 
     port: HostPort
-    holder: str  # the port's user, as shown in the message "taken by ..."
+    holder: str  # what uses the port, such as "a socket of uid 0", for messages
 
 
 def published_ports(service: Service) -> list[HostPort]:

@@ -22,7 +22,7 @@ from meshd.state.store import Change
 
 CAPABILITY = "services"
 LIST_THEM = "meshctl service ls lists the services"
-HIGHEST_TRIES = 1 << 16  # limit on the addresses examined when searching a bridge network's highest free one
+HIGHEST_TRIES = 1 << 16  # how many addresses ``_highest_free`` examines before it gives up
 
 
 class Outcome(NamedTuple):
@@ -126,10 +126,10 @@ async def release_address(cluster: Cluster, service: Service) -> None:
 
 
 async def tidy_local(cluster: Cluster) -> None:
-    """Delete the services of removed bridge networks, and move those whose address an endpoint has.
+    """Delete the services of removed bridge networks, and readdress services that clash with an endpoint.
 
-    An earlier version does not know that a bridge network's address belongs to a service, so it may have
-    assigned the address while this host was rolled back.
+    Such a clash can follow a rollback: an earlier version of meshd does not know that a service holds the
+    address, and may assign it to an endpoint.
     """
     async with cluster.locks.services:
         for item in list(cluster.store.live(Kind.LOCAL_SERVICE)):
@@ -162,7 +162,10 @@ def _check_new(cluster: Cluster, network: Item, name: str) -> None:
 async def check_published(
     cluster: Cluster, network: Item, settings: Settings, had: Iterable[hostports.HostPort]
 ) -> list[str]:
-    """Check the host ports that ``settings`` add to ``had``, and return warnings. Raises Conflict."""
+    """Check that the host ports in ``settings`` are free, and return warnings. Raises Conflict.
+
+    The ports in ``had`` are already published, and are skipped.
+    """
     wanted = {(each.port, each.protocol) for each in spec.port_maps(settings.published)}
     added = wanted.difference(had)
     if not added:
@@ -214,12 +217,15 @@ async def _write_new(
 
 
 def _lost(tables: Tables, item: Item) -> bool:
-    """Return whether another host's creation arrived during the commit, and superseded this one."""
+    """Return whether another host created the same service concurrently, and its record replaced ``item``."""
     return records.ended(item, tables.store.get(item.kind, item.id)) is not None
 
 
 def _highest_free(cluster: Cluster, layout: Layout, network: Item) -> int | None:
-    """Return a bridge network's highest free index. After a rollback, meshd would assign that one last."""
+    """Return a bridge network's highest free address index, for a new service.
+
+    An earlier version of meshd ignores services, but would give this address to an endpoint last.
+    """
     use, now = cluster.usage.of(network.id), cluster.now()
     for part in layout.spaces:
         for index in range(*part.auto)[::-1][:HIGHEST_TRIES]:

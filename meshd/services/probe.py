@@ -37,13 +37,13 @@ class NotRun(Exception):
 def route_to(network: Network, endpoint: Endpoint, own: Endpoint | None = None) -> Route:
     """Return the route to an endpoint's first address, which is its IPv4 address if it has one.
 
-    The source is the gateway, because a container on several networks then replies through the right one.
-    An internal network has no gateway, but its containers have a route to the name server.
+    The source is the gateway's address, so that a container on several networks replies on this network. An
+    internal network has no gateway, so there the source is the name server's address.
 
-    ``own`` is this host's own endpoint on the network, if it has one. The subnet is then routed through that
-    endpoint, and IPv6, unlike IPv4, cannot send through the bridge without a route. A backend's reply arrives
-    on the bridge all the same, so that check is bound to no device. Its source address exists only while the
-    host's own endpoint does.
+    ``own`` is this host's own endpoint on the network (--host-access), if any. The host's route to the subnet
+    then uses that endpoint, and IPv6 cannot send through the bridge without a route. The reply still arrives
+    on the bridge, so such an IPv6 check is bound to no device. It is sent from the address of ``own``, so it
+    cannot start while that endpoint is missing.
     """
     ip = ipaddress.ip_address(endpoint.ips[0])
     if own is not None and ip.version == 6:
@@ -81,9 +81,10 @@ async def _run(sock: trio.socket.SocketType, route: Route, check: Check, deadlin
 
 
 async def _finish(sock: trio.socket.SocketType, wait_s: float) -> None:
-    """End the connection while the socket exists.
+    """Shut the connection down, and wait up to ``wait_s`` for the server to close its side.
 
-    Packets that the kernel sends for a closed socket lack its priority, so a policy would deny them.
+    Network policy recognises health checks by their socket's priority (SO_PRIORITY). Packets that the kernel
+    sends after the socket is closed lack that priority, and would be denied.
     """
     with suppress(OSError), trio.move_on_after(wait_s):
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
@@ -111,7 +112,7 @@ async def _socket(route: Route) -> trio.socket.SocketType:
 
 
 async def _get(stream: trio.SocketStream, server: Address, path: str) -> str:
-    """Send a GET request and judge its status. Redirects pass, and are not followed."""
+    """Send a GET request. Return "" for a status below 400, or else why the check fails."""
     await stream.send_all(
         f"GET {path} HTTP/1.1\r\nHost: {server}\r\nUser-Agent: meshd\r\nConnection: close\r\n\r\n".encode()
     )
@@ -130,4 +131,4 @@ async def _discard_rest(stream: trio.SocketStream) -> None:
         while left > 0 and (some := await stream.receive_some(left)):
             left -= len(some)
     except trio.BrokenResourceError:
-        pass  # the status has been read
+        pass  # harmless: the check needs only the HTTP status, which has been read

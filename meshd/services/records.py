@@ -1,12 +1,13 @@
 """Builds the records of a service, and the grants that reserve and release its address. No I/O.
 
-The host that creates a service grants one of its own indices to SERVICES, a placeholder that is not a host.
-From then on no host owns the address, so none assigns it to an endpoint, even one whose version does not know
-services. When the service ends, a second grant returns the index. That grant depends only on the service's
-record, so any host may write it, and all write the same one.
+The host that creates a service grants one of its own addresses to SERVICES, a placeholder that is not a host.
+No host then owns the address, so not even an earlier version of meshd assigns it to an endpoint. When the
+service is removed, a second grant returns the address. That grant is computed from the service's record
+alone, so any host may write it.
 
-A version is (creation, update, writer). Concurrent creations differ in ``creation``, and a removal outranks
-every update. So a creation that has been superseded never wins again, and its address can safely be returned.
+In a record's version, ``incarnation`` identifies one creation of the service and ``counter`` counts its
+updates. If two hosts create the same service at once, the higher incarnation wins. A tombstone outranks every
+update. So a replaced or removed service never comes back, and its address can safely be returned.
 """
 
 import msgspec
@@ -17,7 +18,8 @@ from meshd.services.table import service_id
 from meshd.state.addresses.grants import GrantBook, grant_item
 from meshd.state.addresses.singles import SERVICES
 
-# Random low bits of ``Version.incarnation``, to break ties; the higher bits count recreations of the name.
+# This many low bits of ``Version.incarnation`` are random, so that concurrent creations of a service differ.
+# The higher bits count how often a service with this name has been recreated.
 TIE_BITS = 32
 REMOVAL = 1 << 62  # the ``Version.counter`` of a tombstone
 

@@ -1,29 +1,31 @@
 """The nftables rules of services. They never change: services and backends are set elements. No I/O.
 
 docs/dataplane.md follows a packet through them. There are two rulesets, so that a host pays only for the
-hooks that it needs. In the text below, a line with ``IPV`` or a suffix ``V`` stands for a rule per family.
+hooks that it needs. A rule with ``IPV`` or the suffix ``V`` is expanded once for IPv4 and once for IPv6.
 
-``services``, bridge table. Conntrack must see both directions of a translated connection, but the bridge
-would deliver replies without involving the host. So ``detour`` addresses each IP packet between a local
-endpoint and a service or backend to the gateway's MAC, and the host routes it. Direct connections to a
-backend take the same way in both directions, because other firewalls drop a connection of which they see only
-half. Other frames cost two lookups in ``watched``, and a backend's frames to the gateway only one. A routed
-frame has the MAC of the gateway or of the host's own endpoint as its source, so ``sending`` restores its
-sender's MAC, by which the other host recognises it.
+``services``, bridge table. Conntrack must see both directions of a NATed connection, but the bridge would
+deliver replies without involving the host. So the chain ``detour`` makes the host route all IP packets
+between a local endpoint and a service or backend, by readdressing them to the gateway's MAC. That includes
+direct connections to a backend, because other firewalls drop a connection if they see only one direction.
+Other frames cost two lookups in the set ``watched``, and a backend's frames to the gateway only one. Routing
+replaces a frame's source MAC. The chain ``sending`` restores it, because the receiving host identifies the
+sender by that MAC.
 
-``services``, inet table. It has only nat chains, which see just the first packet of a connection. ``sizes``
-gives the number of slots of a service's port, ``draw`` hashes the connection to one of them, and ``slots``
-gives that slot's backend. Both numbers pass through the packet's priority, because its mark may select a
-route. A verdict map with an entry per service would be simpler, but the kernel validates all of it at every
-change. The hash has a fixed seed, so connections keep their backends even if conntrack is flushed. A
-``reject`` has no route into an internal network, so there the connection goes to port 0 of the name server's
-address, which no socket can have.
+``services``, inet table. It has only nat chains, which see just the first packet of a connection. Each port
+of a service has a number of slots (hash buckets), given by the map ``sizes``. The chain ``draw`` hashes the
+connection to a slot, and the map ``slots`` gives that slot's backend. The count and the slot are held in the
+packet's priority, because changing its mark could change its route. A verdict map with an entry per service
+would be simpler, but the kernel validates all of it at every change. The hash has a fixed seed, so
+connections keep their backends even if conntrack is flushed. A connection without a backend is rejected. On
+an internal network ``reject`` has no route to the client, so the connection is sent to port 0 of the name
+server's address instead, where no socket can listen.
 
-``published``. A host forwards a client's packet to another host's backend with its *entry MAC* as the source.
-The backend's host tracks the connection in a conntrack zone that stands for that MAC. Replies must return
-through the entry host, whatever the route to the client is. So ``replies`` sends a copy of each towards a
-service's address, which leads into the VXLAN device, and ``sending`` addresses the copy to the entry MAC.
-``dup`` exists only in the ip and ip6 families.
+``published``. The host that a client calls is the *entry host*. It forwards packets to a remote backend from
+a source MAC of its own, its *entry MAC*. The backend's host tracks the connection in a separate conntrack
+zone for each entry MAC. Replies must return through the entry host, whatever the route to the client is. So
+the chain ``replies`` replaces each reply with a copy (``dup``) whose next hop is the service's address. That
+leads into the VXLAN device, where ``sending`` addresses the copy to the entry MAC. This ruleset has an ip and
+an ip6 table, because the inet family lacks ``dup``.
 """
 
 import functools
@@ -35,10 +37,10 @@ from meshd.plan.elements import SetSpec
 from meshd.plan.rulesets import OnAttach, Ruleset
 from meshd.plan.served import SERVICES_MAC, entry_mac
 
-EXACT_MAX = 64  # up to this many backends, each has one slot
-WIDE_SLOTS = 1024  # with more than EXACT_MAX backends, this many slots are assigned round-robin
+EXACT_MAX = 64  # a service with up to this many backends has one slot (hash bucket) for each
+WIDE_SLOTS = 1024  # the number of slots above EXACT_MAX backends, which share them round-robin
 AFFINITY_SLOTS = 256
-AFFINITY = 0xFFFE  # the value in ``sizes`` that selects AFFINITY_SLOTS and hashes only the client's address
+AFFINITY = 0xFFFE  # a marker in the map ``sizes``: hash only the client's address, over AFFINITY_SLOTS
 
 _VERSION = re.compile(r"(?<=[a-z])V\b")
 _FAMILIES = {"4": ("ip", "ipv4_addr"), "6": ("ip6", "ipv6_addr")}
@@ -167,17 +169,17 @@ def services(me: HostId, on_attach: OnAttach | None = None) -> Ruleset:
     mac, port = "ether_addr", ("inet_proto", "inet_service")
     sets = {
         "watched": SetSpec("bridge", (mac,)),  # the MACs in ``targets``, ``entries`` and ``own``
-        "entries": SetSpec("bridge", (mac,)),  # other hosts' entry MACs
+        "entries": SetSpec("bridge", (mac,)),  # source MACs of hosts that forward clients to backends
         "own": SetSpec("bridge", (mac,)),  # the host's own endpoints (--host-access)
-        "gateways": SetSpec("bridge", ("ifname",), (mac,)),  # VXLAN device -> gateway
-        "marked": SetSpec("bridge", ("mark",), (mac,)),  # a reply's mark -> entry MAC
+        "gateways": SetSpec("bridge", ("ifname",), (mac,)),  # VXLAN device -> its network's gateway MAC
+        "marked": SetSpec("bridge", ("mark",), (mac,)),  # a reply's mark -> MAC of the host the client called
         "internal": SetSpec("inet", ("ifname",)),  # bridges of internal networks
     }
     for version, (_, ip) in _FAMILIES.items():
         backend = (ip, "inet_service")
         per_family = {
             "targets": SetSpec("bridge", (mac, ip)),  # the MAC and address of each service and backend
-            "locals": SetSpec("bridge", (mac, ip), (mac,)),  # local endpoint -> gateway
+            "locals": SetSpec("bridge", (mac, ip), (mac,)),  # local endpoint -> its gateway's MAC
             "macs": SetSpec("bridge", (ip,), (mac,)),  # local endpoint's address -> its MAC
             "remote": SetSpec("bridge", (ip,)),  # other hosts' backends of published services
             "addresses": SetSpec("inet", (ip,)),  # the addresses of services
@@ -189,9 +191,9 @@ def services(me: HostId, on_attach: OnAttach | None = None) -> Ruleset:
             "port_sizes": SetSpec("inet", port, ("classid",)),
             "port_slots": SetSpec("inet", (*port, "classid"), backend),
             "backends": SetSpec("inet", (ip,)),  # the addresses of published services' backends
-            # (source, destination) of a local backend that is balanced to itself.
+            # (source, destination) when a local backend calls its service and is chosen itself (hairpin).
             "selves": SetSpec("inet", (ip, ip)),
-            # A key of ``selves`` -> the published service's address.
+            # The source address for such a hairpin connection through a published port: the service's.
             "self_sources": SetSpec("inet", (ip, ip), (ip,)),
         }
         sets |= {name + version: spec for name, spec in per_family.items()}
@@ -203,9 +205,9 @@ def published() -> Ruleset:
     """Create the ruleset that returns a published service's replies to the host that the client called."""
     sets = {}
     for version, (family, ip) in _FAMILIES.items():
-        sets[f"zones{version}"] = SetSpec(family, ("ether_addr",), ("ct zone",))  # entry MAC -> zone
+        sets[f"zones{version}"] = SetSpec(family, ("ether_addr",), ("ct zone",))  # sending host's MAC -> zone
         sets[f"marks{version}"] = SetSpec(family, ("ct zone",), ("mark",))
-        sets[f"next_hops{version}"] = SetSpec(family, (ip,), (ip,))  # local backend -> its service
+        sets[f"next_hops{version}"] = SetSpec(family, (ip,), (ip,))  # backend's address -> service's address
     chains = {family: _render(_PUBLISHED, version) for version, (family, _) in _FAMILIES.items()}
     return Ruleset("published", sets, chains)
 
@@ -224,7 +226,7 @@ def _inet() -> str:
 
 
 def _render(text: str, versions: str = "46") -> str:
-    """Write out each family's version of the lines that need one, and fill in the constants."""
+    """Expand each line with ``IPV`` or the suffix ``V`` once per IP version, and fill in the constants."""
     lines = []
     for line in text.splitlines():
         if "IPV" not in line and not _VERSION.search(line):

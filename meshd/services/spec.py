@@ -61,7 +61,7 @@ class Settings(NamedTuple):
 
 
 class PortMap(NamedTuple):
-    """Maps a port of the service to a port of its backends, or a port of the hosts to one of the service."""
+    """A port mapping: service port -> backend port or, for a published port, host port -> service port."""
 
     port: int
     target: int

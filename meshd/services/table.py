@@ -60,7 +60,8 @@ class ServiceTable(Mapping[ServiceId, Service]):
         # All service records, even those whose network is unknown here.
         self._records: dict[NetworkId, dict[ServiceId, Service]] = {}
         self._services: dict[ServiceId, Service] = {}
-        # Each service, indexed under one term of its selector: the term that the fewest other services use.
+        # Service ids by one label of their selector (the least used one), or by name if they have no
+        # selector.
         self._by_term: _Index = {}
         self._term: dict[ServiceId, str] = {}
         self._endpoints_by_term: _Index = {}  # only for networks that have services
@@ -95,8 +96,9 @@ class ServiceTable(Mapping[ServiceId, Service]):
     def backends(self, id_: ServiceId) -> list[Backend]:
         """Return a service's backends with their states, sorted by id.
 
-        If none is ready, two kinds of backends that probably work are active instead: first those whose first
-        health check has not finished, then those of failed hosts, where only the daemon may be down.
+        Normally the ready backends get new connections (``active``). If there are none, those that await
+        their first health check get them. The last resort is backends on failed hosts, because their
+        containers may still be running.
         """
         service = self._services[id_]
         found: list[tuple[int | None, Backend]] = []
@@ -122,7 +124,7 @@ class ServiceTable(Mapping[ServiceId, Service]):
         self._put(id_, service if network in self._networks else None)
 
     def network_changed(self, network: NetworkId) -> None:
-        """Show a network's services once its record has arrived, and drop them when it is removed."""
+        """Add a network's services when the network appears, and drop them when it is removed."""
         for id_, service in self._records.get(network, {}).items():
             self._put(id_, service if network in self._networks else None)
 

@@ -6,7 +6,7 @@ from meshd.runtime.cluster import Cluster
 def state_is_current(cluster: Cluster) -> bool:
     """Return whether this host has caught up with any records that it missed while it was down.
 
-    The only member of a cluster need not wait to be in sync, which would take a minute after each start.
+    A host without peers skips the wait for ``Node.in_sync``, which would take it a minute after each start.
     """
     if cluster.node.in_sync(cluster.now()):
         return True

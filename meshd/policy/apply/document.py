@@ -34,7 +34,7 @@ class Isolate(NamedTuple):
 
 
 class Expectation(NamedTuple):
-    """One of the file's tests."""
+    """A test in the file: a flow that the policy is expected to allow or to drop."""
 
     place: Place
     source: Selector
@@ -50,7 +50,7 @@ class Section(NamedTuple):
     request: NetworkRequest
     services: dict[str, spec.Settings]
     isolate: list[Isolate]
-    rules: list[Rule]  # their ``network`` field is still empty
+    rules: list[Rule]  # without a network id, which plan.py fills in
     tests: list[Expectation]
 
 

@@ -1,8 +1,9 @@
-"""Carries out a plan in a safe order: a flow that the old and new states treat alike is never affected.
+"""Carries out the changes of `meshctl apply` in a safe order.
 
-order.py orders each network's policy around the change of its services. In addition:
+A flow that is allowed both before and after is never interrupted, and one that is denied in both never
+passes. order.py decides which policy changes precede the changes to services, and which follow. Also:
 
-* Ports stop being published first, and start last, because a published port is a way in from outside.
+* Ports are unpublished first and published last, because a published port is a way in from outside.
 * A new network is created after its policy, so that its first endpoint is protected.
 * Networks are removed before others are created, so that a new one can take over a subnet.
 """
@@ -47,7 +48,7 @@ async def execute(cluster: Cluster, plan: Plan) -> list[str]:
 
 
 class _Run:
-    """The changes to networks, services and policy."""
+    """Makes one plan's changes to networks, services and policy."""
 
     def __init__(self, cluster: Cluster, targets: Sequence[Target]) -> None:
         self._cluster, self._targets = cluster, targets
@@ -73,7 +74,7 @@ class _Run:
         await self._set_services(lambda target: target.services)
 
     async def _take(self, steps: Iterable[Step]) -> None:
-        """Take one step on each network."""
+        """Commit one step of policy changes for each network, and wait until all hosts enforce them."""
         editor = self._cluster.part(Editor)
         await self.rollout.commit([
             item
@@ -83,7 +84,7 @@ class _Run:
 
     async def _change_network(self, target: Target) -> None:
         if target.create is not None:
-            # The subnets that the file's tests ran against.
+            # If the file names no subnets, use those chosen during planning, which its tests assumed.
             subnets = tuple(subnet.cidr for subnet in target.present.network.subnets)
             request = msgspec.structs.replace(target.create, subnets=target.create.subnets or subnets)
             await networks.create_network(self._cluster, request, network_id=target.present.id)

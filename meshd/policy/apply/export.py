@@ -13,7 +13,7 @@ from meshd.state.networks.request import BUILTIN_NAMES
 
 
 def export(networks: Iterable[Present], dns: Mapping[str, Iterable[bytes]]) -> str:
-    """Return the file's text. Equal states give equal texts."""
+    """Return the file's text. The output is sorted, so the same cluster state always gives the same text."""
     lines = [f"version = {FORMAT}"]
     for each in sorted(networks, key=lambda each: each.network.name):
         unused_builtin = each.network.name in BUILTIN_NAMES and not any(each.policy)
@@ -80,7 +80,7 @@ def _array(name: str, entries: list[dict[str, object]]) -> list[str]:
 
 
 def _assignments(values: Mapping[str, object]) -> list[str]:
-    """Format the values that are not empty, false or zero."""
+    """Format "key = value" assignments, skipping values that are empty, false or zero."""
     return [f"{key(name)} = {_value(value)}" for name, value in values.items() if value]
 
 

@@ -20,7 +20,7 @@ def line_of(text: str, place: Place) -> int:
 
 
 def dotted(place: Place) -> str:
-    """Format a place as network.blue.allow[2].from. Arrays count from 1, as lines do."""
+    """Format the path to a value, as in network.blue.allow[2].from. Array entries are numbered from 1."""
     parts = (f"[{part + 1}]" if isinstance(part, int) else f".{key(part)}" for part in place)
     return "".join(parts).removeprefix(".")
 
@@ -37,7 +37,7 @@ def quoted(text: str) -> str:
 
 
 class _Scanner:
-    """Records the first line on which each place appears."""
+    """Scans a TOML document, and notes the first line of each key and array entry in ``lines``."""
 
     def __init__(self, text: str) -> None:
         self.lines: dict[Place, int] = {}

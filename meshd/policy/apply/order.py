@@ -1,10 +1,10 @@
 """Orders the changes that take one network's policy from its present state to another. No I/O.
 
-After any part of the steps, and any part of one step, a flow is allowed if both states allow it, and is
-dropped if both drop it.
+The order is safe at every moment, even halfway through a step: a flow that both states allow stays allowed,
+and a flow that both drop stays dropped.
 
-A rule that names a service changes its meaning with that service. So while services change, such rules are
-replaced by temporary ones that spell out the old and the new meaning.
+A rule that names a service changes its meaning when the service changes. So while services change, such a
+rule is replaced by temporary rules that name the old and the new backends and ports directly.
 """
 
 from collections.abc import Iterable, Mapping
@@ -19,14 +19,14 @@ from meshd.policy.selectors import ALL_PORTS, PORTS_MAX, Ports
 
 
 class State(NamedTuple):
-    """One network's policy. Entries are keyed by record id."""
+    """One network's policy. Isolations and rules are keyed by record id, and services by name."""
 
     isolations: Mapping[bytes, Isolation] = {}
     rules: Mapping[bytes, Rule] = {}
     services: Mapping[str, Served] = {}
 
     def policy(self) -> Policy:
-        """Build the policy, so that flows can be decided."""
+        """Build the ``Policy`` object that ``decide`` needs to judge flows."""
         return Policy.of(*self)
 
 
@@ -38,14 +38,14 @@ class Step(NamedTuple):
 
 
 class Order(NamedTuple):
-    """The steps before the services change, and those after."""
+    """The policy steps to take before the network's services are changed, and those to take afterwards."""
 
     before: tuple[Step, ...]
     after: tuple[Step, ...]
 
 
 def order(old: State, new: State) -> Order:
-    """Return the steps from ``old`` to ``new``. The numbers of steps are fixed, and a step may be empty."""
+    """Return the steps from ``old`` to ``new``: always three before and two after, even if some are empty."""
     names = old.services.keys() | new.services.keys()
     changing = {name for name in names if old.services.get(name) != new.services.get(name)}
     # Temporary rules that allow the flows of both states and name no changing service.

@@ -22,7 +22,7 @@ from meshd.state.networks.request import NetworkRequest, check_labels
 from meshd.state.networks.subnets import choose_gateways, parse_prefix
 
 FAILURES_SHOWN = 20
-SETTING_KEYS = {"selector": "select", "published": "publish"}  # where the file's key differs from the field
+SETTING_KEYS = {"selector": "select", "published": "publish"}  # Settings field -> key in the file
 
 
 class Difference(msgspec.Struct, frozen=True):
@@ -35,7 +35,7 @@ class Difference(msgspec.Struct, frozen=True):
 
 
 class Present(NamedTuple):
-    """One network as it is, or as it will be right after its creation."""
+    """A snapshot of one network. For a network not yet created, its state right after creation."""
 
     id: NetworkId
     network: Network
@@ -45,7 +45,7 @@ class Present(NamedTuple):
 
 
 class Target(NamedTuple):
-    """What one network is to become."""
+    """The desired state of one network, and the requests that create, update or remove it."""
 
     present: Present
     services: Mapping[str, spec.Settings]
@@ -160,7 +160,7 @@ def target_of(source: Source, section: Section, present: Present, *, new: bool, 
 
 
 def _sorted(settings: spec.Settings) -> spec.Settings:
-    """Sort published ports for comparison, but not ``ports``, whose order selects the checked port."""
+    """Sort the published ports, for comparison. ``ports`` keeps its order: health checks use the first."""
     return settings._replace(published=tuple(sorted(settings.published)))
 
 
@@ -173,11 +173,11 @@ def _updates(network: Network, request: NetworkRequest, *, prune: bool) -> list[
     added = [prefix for prefix in asked if prefix not in there]
     unlisted = {prefix.version for prefix in there.difference(asked)}
     if any(prefix.version in unlisted for prefix in added):
-        added = []  # the file replaces a subnet, which ``differences`` reports
+        added = []  # a subnet would be replaced, not added; this raises Conflict below
     gateways = {text: parse_address(text, "gateway ") for text in request.gateways}
     of_added = [text for text, ip in gateways.items() if any(ip in prefix for prefix in added)]
     chosen = choose_gateways(added, of_added)
-    # ``differences`` compares only the subnets given at creation, so make added subnets look like those.
+    # ``differences`` ignores subnets added after a network's creation, so present all as original ones.
     subnets = [*network.subnets, *(Subnet(str(prefix), str(chosen[prefix])) for prefix in added)]
     initial = tuple(Subnet(subnet.cidr, subnet.gateway) for subnet in subnets)
     if differing := differences(

@@ -1,4 +1,4 @@
-"""Reads the cluster's state, and checks a file against everything that can be known before a change."""
+"""Plans `meshctl apply`: reads the cluster's state, and validates the file before anything is changed."""
 
 from collections.abc import Iterator, Mapping
 from typing import NamedTuple
@@ -43,7 +43,7 @@ class Plan(NamedTuple):
 
 
 def present(cluster: Cluster) -> Iterator[Present]:
-    """Yield a snapshot of each network, skipping any that has lost its name to another network."""
+    """Yield a snapshot of each network. Of several with one name, yield only the one the name resolves to."""
     for id_, network in cluster.networks.items():
         if cluster.networks.named(network.name) == id_:
             policy = cluster.part(Policies).of(id_)
@@ -87,7 +87,7 @@ async def make_plan(cluster: Cluster, document: Document, *, prune: bool) -> Pla
 
 
 def _unmentioned(tables: Tables, network: Present, *, prune: bool) -> Target:
-    """Return the target of a network that is not in the file."""
+    """Return the desired state of a network that the file does not mention."""
     if not prune or network.network.removing:
         return Target(network, network.services, network.policy)
     if network.network.name in BUILTIN_NAMES:
@@ -98,14 +98,14 @@ def _unmentioned(tables: Tables, network: Present, *, prune: bool) -> Target:
 
 
 async def _future(cluster: Cluster, section: Section, claims: Claims) -> Present:
-    """Validate a new network, and add it to ``claims``."""
+    """Validate a network that is to be created. Add it to ``claims``, so that no other takes its subnets."""
     id_ = networks.fresh_id(cluster)
     claims[id_] = network = await networks.planned(cluster, section.request, id_, claims)
     return Present(id_, network)
 
 
 def _claim_added(cluster: Cluster, target: Target, claims: Claims) -> None:
-    """Validate the subnets that are added to an existing network, and add them to ``claims``."""
+    """Validate the subnets to be added to an existing network, and reserve them in ``claims``."""
     id_ = target.present.id
     for each in target.updates:
         if prefixes := parse_subnets(each.add_subnets, "subnet"):
@@ -117,7 +117,7 @@ def _claim_added(cluster: Cluster, target: Target, claims: Claims) -> None:
 
 
 async def _check_hosts(cluster: Cluster, document: Document, targets: dict[str, Target]) -> None:
-    """Check what depends on the other hosts: their versions, their forwarding endpoints and their ports."""
+    """Check that the hosts support the changes, can enforce new isolations and have published ports free."""
     published = {port for target in targets.values() for port in _published(target.present.services)}
     with document.source.at():
         if sum(len(target.services) for target in targets.values()) > spec.SERVICES_MAX:

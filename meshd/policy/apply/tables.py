@@ -20,13 +20,13 @@ class Source(NamedTuple):
     text: str
 
     def where(self, place: Place) -> str:
-        """Format a place as mesh.toml:12: network.blue.allow[2]."""
+        """Format a value's location for an error message, like mesh.toml:12: network.blue.allow[2]."""
         line = line_of(self.text, place)
         return f"{self.name}{f':{line}' if line else ''}{f': {dotted(place)}' if place else ''}"
 
     @contextmanager
     def at(self, *place: str | int) -> Iterator[None]:
-        """Prefix any error with a place in the file. Use it only before anything has been changed."""
+        """Add a value's location and "nothing was changed" to any error that the ``with`` block raises."""
         try:
             yield
         except MeshdError as error:
@@ -36,7 +36,7 @@ class Source(NamedTuple):
 
 
 def read(name: str, content: bytes) -> "Table":
-    """Parse a file in any encoding that editors save. Raises BadRequest."""
+    """Parse a TOML file, detecting its text encoding. Raises BadRequest."""
     try:
         source = Source(name, texts.decode(content))
         return Table(source, (), toml.parse(source.text, name))
@@ -60,7 +60,7 @@ class Table:
         return BadRequest(f"{self.source.where((*self.place, *keys))}: {what}{UNCHANGED}", hint)
 
     def only(self, *known: str, required: tuple[str, ...] = ()) -> None:
-        """Refuse unknown keys, so that a typo is never ignored, and missing ones."""
+        """Raise BadRequest if a key is not ``known``, such as a typo, or if a ``required`` key is missing."""
         for key in self.values:
             if key not in known:
                 near = difflib.get_close_matches(key[:64].lower(), known, n=1)
