@@ -43,7 +43,7 @@ class Ping(msgspec.Struct, frozen=True, array_like=True, tag=1):
 
 
 class Ack(msgspec.Struct, frozen=True, array_like=True, tag=2):
-    """The answer to a Ping, sent directly or relayed by the helper of a PingReq."""
+    """The answer to a Ping."""
 
     nonce: U64
     digest: Digest
@@ -51,7 +51,7 @@ class Ack(msgspec.Struct, frozen=True, array_like=True, tag=2):
 
 
 class PingReq(msgspec.Struct, frozen=True, array_like=True, tag=3):
-    """Asks a helper to probe ``target`` (SWIM 3.1). It relays the Ack, or sends a Nack in time."""
+    """Asks the receiver (a helper) to ping ``target``, and to answer IndirectAck or Nack (SWIM 3.1)."""
 
     nonce: U64
     target: Id16
@@ -97,7 +97,7 @@ class Restarting(msgspec.Struct, frozen=True, array_like=True, tag=7):
 
 
 class News(msgspec.Struct, frozen=True, array_like=True, tag=8):
-    """Record updates. Each is forwarded to the ring neighbours on first receipt (spread/rings.py)."""
+    """Record updates. A host forwards those that are new to it to its neighbours (spread/rings.py)."""
 
     items: Annotated[tuple[Item, ...], msgspec.Meta(max_length=MAX_ITEMS_PER_MESSAGE)]
 
@@ -151,8 +151,8 @@ class Want(msgspec.Struct, frozen=True, array_like=True, tag=12):
 class BlockAsk(msgspec.Struct, frozen=True, array_like=True, tag=13):
     """Requests part of the receiver's address space in ``network``. Answered by BlockAnswer.
 
-    With ``exact``, the request is for ``[start, start+size)``. Otherwise it is for any ``size`` indices of
-    the space that contains ``start``.
+    With ``exact``, the request is for the indices ``[start, start+size)``. Otherwise it is for any ``size``
+    indices in the same address range as ``start``.
     """
 
     request: U64
@@ -163,7 +163,7 @@ class BlockAsk(msgspec.Struct, frozen=True, array_like=True, tag=13):
 
 
 class BlockAnswer(msgspec.Struct, frozen=True, array_like=True, tag=14):
-    """The transferred grants, already on the donor's disk, or a one-line ``refusal``."""
+    """Answers BlockAsk or SubnetAsk with grants, which the sender has on disk, or a one-line ``refusal``."""
 
     request: U64
     grants: Annotated[tuple[Item, ...], msgspec.Meta(max_length=16)]
@@ -199,10 +199,10 @@ class Held(msgspec.Struct, frozen=True, array_like=True, tag=23):
 
 
 class RowsAsk(msgspec.Struct, frozen=True, array_like=True, tag=24):
-    """Asks whether the receiver has programmed the sender's endpoint, as of write number ``seq``.
+    """Asks whether the receiver's kernel has the FDB and neighbour entries for the sender's endpoint.
 
-    The endpoint record is sent along as News. The receiver answers RowsTold once the entries are in its
-    kernel, and otherwise stays silent (endpoints/propagation.py).
+    ``seq`` is the sequence number of the endpoint's record, which is sent along as News. The receiver answers
+    RowsTold once the entries are in its kernel, and otherwise stays silent (endpoints/propagation.py).
     """
 
     endpoint: Id16
@@ -275,7 +275,7 @@ class MtuAck(msgspec.Struct, frozen=True, array_like=True, tag=20):
 
 
 class PathAsk(msgspec.Struct, frozen=True, array_like=True, tag=28):
-    """Asks whether the probe with this nonce has arrived over the data path of ``network`` (meshd/monitor).
+    """Asks whether the test packet with this nonce has arrived through ``network``'s tunnel (monitor/).
 
     ``last`` means that all earlier probes were lost, so the path is broken if this probe was lost too.
     """

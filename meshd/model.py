@@ -2,7 +2,7 @@
 
 All cluster state is one map of records, Key -> (version, body). The higher version wins, whichever host sends
 it (state/store.py). A ``dead`` record is a tombstone. Membership is in the same map (kind MEMBER), so one
-digest covers it and everything that depends on it (compare moby #53437).
+digest covers it and everything that depends on it.
 
 Most structs set ``gc=False``. They are frozen and hold only plain values, so they cannot form cycles. There
 are hundreds of thousands of them, and tracking them would stall the event loop for 0.1-0.4 s per collection
@@ -97,8 +97,8 @@ class Kind(enum.IntEnum):
     like any other, but have no effect here.
     """
 
-    MEMBER = 1  # id: host id; version (incarnation, rank, session)
-    HOST = 2  # id: host id; facts that persist across restarts; version (floor, counter, host id)
+    MEMBER = 1  # a host's membership. id: host id; version: (incarnation, Rank, session)
+    HOST = 2  # a host's lasting facts. id: host id; version: (floor, counter, host id)
     NETWORK = 3  # id: network id; tombstones are permanent
     ENDPOINT = 4  # id: endpoint id; version (endpoint incarnation, counter, writer)
     GRANT = 5  # id: hash of the grant; never changed or deleted
@@ -111,7 +111,7 @@ class Kind(enum.IntEnum):
     ADMISSION = 10  # id: host id; states that a member admitted that host; never deleted
     SERVICE = 11  # id: hash of network and name; version (creation, update, writer)
     RULE = 12  # id: hash of its content; traffic that isolated endpoints may send and receive
-    ISOLATION = 13  # id: hash of its content; endpoints whose traffic needs a rule
+    ISOLATION = 13  # id: hash of its content; blocks some endpoints' traffic unless a RULE allows it
     LOCAL_NETWORK = 32  # a `bridge` network: exists on this host only
     LOCAL_ENDPOINT = 33  # an endpoint on a `bridge` network
     ATTACHMENT = 34  # id: endpoint id; which namespace and link a local endpoint has
@@ -119,7 +119,7 @@ class Kind(enum.IntEnum):
     DOCKER_NETWORK = 36  # id: hash of Docker's network id; maps a Docker network to a meshd network
     CONFIRMED = 37  # id: grant id; marks a grant to this host that every confirmer has stored
     INVITATION = 38  # id: hash of its secret; a join token that this host issued
-    TAKEOVER = 39  # id: grant id; this host wrote that grant in a forgotten host's name
+    TAKEOVER = 39  # id: grant id; marks a grant by which this host took over a forgotten host's block
     NOTICED = 40  # id: host id; written only by earlier versions
     # Lists the peers that this host must compare its state with, in case that state was restored from a
     # backup. The id is this host's id.
@@ -140,7 +140,7 @@ class Key(NamedTuple):
 
 
 class Version(NamedTuple):
-    """Orders the items of one key; compared as a tuple, the higher wins."""
+    """The version of a record. Versions are compared as tuples, and the higher one wins."""
 
     incarnation: int
     counter: int
@@ -148,9 +148,9 @@ class Version(NamedTuple):
 
 
 MOVED = 1 << 32
-"""The initial ``Version.counter`` of an ENDPOINT record that another host owned before. Such a record's
-tombstone is kept permanently, because the new owner's floor does not void the former owner's record
-(state/store.py).
+"""The initial ``Version.counter`` of an endpoint that has moved here from another host. The tombstone of such
+an endpoint is kept forever: the new host's floor does not void the former host's record, which could
+otherwise reappear (state/store.py).
 """
 
 
@@ -173,8 +173,8 @@ class Extensible(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 class MemberFacts(Extensible, frozen=True, array_like=True, gc=False):
     """A host's description of itself, valid for one run of its daemon.
 
-    Claims that a host failed or left carry the facts of that incarnation, so that a receiver that never saw
-    the host alive can identify it. Suspicions carry them too and must fit in one datagram, so keep this
+    A record that declares a host failed or left carries these facts too, so that a receiver that never saw
+    the host alive can identify it. So do Suspect messages, which must fit in one datagram: keep this struct
     small.
     """
 
@@ -195,8 +195,8 @@ class MemberFacts(Extensible, frozen=True, array_like=True, gc=False):
 class HostFacts(Extensible, frozen=True, array_like=True, gc=False):
     """A host's description of itself that persists across restarts. Only that host writes it.
 
-    Fields added by a later version survive a rollback. A fact that is true only while that version runs
-    therefore belongs in MemberFacts.
+    Fields that a later version added stay in the record after a downgrade. A fact that is true only while
+    that version runs therefore belongs in MemberFacts.
     """
 
     name: Name
@@ -226,7 +226,7 @@ class Subnet(msgspec.Struct, frozen=True, array_like=True):
 
     cidr: Short
     gateway: Short  # the same address on every host
-    # The index of the subnet's network address. Other indices are offsets from it
+    # The index of the subnet's network address. The address at offset n in the subnet has the index start + n
     # (state/addresses/layout.py).
     start: U64 = 0
 
@@ -250,7 +250,7 @@ class Network(Extensible, frozen=True, array_like=True):
         dict[Short, Annotated[str, msgspec.Meta(max_length=1024)]], msgspec.Meta(max_length=64)
     ] = {}
     removing: bool = False
-    # If set, each host with an endpoint on the network gets its own endpoint there, to reach the containers.
+    # If set, each host with containers on the network attaches itself too, so that it can reach them.
     host_access: bool = False
     broadcast: bool = False  # broadcast and multicast frames reach all endpoints
     proof: Proof = b""
@@ -262,7 +262,7 @@ class Endpoint(Extensible, frozen=True, array_like=True, gc=False):
     network: Id16
     host: Id16
     name: Name
-    index: U64  # its allocation in the network's index space
+    index: U64  # the position of its addresses within the network; one index covers IPv4 and IPv6
     # Derived from ``index``; IPv4 before IPv6.
     ips: Annotated[tuple[PackedIp, ...], msgspec.Meta(max_length=8)]
     mac: Mac
@@ -270,7 +270,8 @@ class Endpoint(Extensible, frozen=True, array_like=True, gc=False):
     aliases: Annotated[tuple[Name, ...], msgspec.Meta(max_length=64)] = ()
     published: Annotated[tuple[Short, ...], msgspec.Meta(max_length=1024)] = ()
     created_ms: U64 = 0
-    # The index of each address in ``ips``, if they do not all share ``index`` (state/addresses/singles.py).
+    # The index of each address in ``ips``. Empty unless they differ from ``index``, as they can if the
+    # addresses were requested explicitly (state/addresses/singles.py).
     apart: Annotated[tuple[U64, ...], msgspec.Meta(max_length=8)] = ()
     # Only for ipvlan modes l3 and l3s: the parent interface's addresses, with prefix length. Other hosts use
     # them as gateways to this endpoint.
@@ -290,8 +291,9 @@ class Endpoint(Extensible, frozen=True, array_like=True, gc=False):
 class Released(Extensible, frozen=True, array_like=True, gc=False):
     """The body of an endpoint's tombstone.
 
-    ``index`` is the released allocation, which is not reused during the cooldown. It can also be the single
-    address by which a returning endpoint is recognised (state/addresses/singles.py).
+    ``index`` is the endpoint's address index, which is not reused for a while. If its IPv4 and IPv6 addresses
+    were allocated separately, ``index`` is a hash of one of them instead (state/addresses/singles.py,
+    known_by).
     """
 
     network: Id16
@@ -320,9 +322,9 @@ class Grant(Extensible, frozen=True, array_like=True, gc=False):
     size: Annotated[int, msgspec.Meta(ge=1, le=2**63 - 1)]
     owner: Id16
     donor: Id16
-    # Hash of the grant by which ``donor`` owns the enclosing space. 16 zero bytes in the genesis grant.
+    # Id of the grant that gave ``donor`` the range containing this block. Zeros in a network's first grant.
     parent: Id16
-    # The network's successor hosts. Only the network's first grant names them.
+    # The hosts that inherit a forgotten host's blocks. Set only in the network's first grant.
     successors: Annotated[tuple[Id16, ...], msgspec.Meta(max_length=2)] = ()
     # New subnets, at most one per family, that this grant adds to the network together with their indices.
     # The parent of such a grant is the network's first grant, or the grant that added the previous subnet
@@ -352,7 +354,7 @@ class Roll(Extensible, frozen=True, array_like=True, gc=False):
     salt: Id16  # the key for the keyed hashes in ``hosts`` and ``records``
     after: bytes  # ids of the rolls that this one replaces, concatenated
     hosts: bytes  # for each host: its id, and hashes of its host key and signing key
-    records: bytes  # hashes of the records that stay although none of these hosts signed them
+    records: bytes  # hashes of the records that stay valid without a signature from one of ``hosts``
     signature: Signature = b""
 
 
@@ -360,10 +362,10 @@ class Admission(Extensible, frozen=True, array_like=True, gc=False):
     """A member's statement that a host had a valid token or the current ring key."""
 
     key: PublicKey  # the admitted host's public key for receiving ring keys
-    signer: PublicKey  # the admitted host's public signing key; b"" until it has made contact
+    signer: PublicKey  # its public signing key; b"" until its member record has arrived
     by: Id16  # the member that admitted the host
     at_ms: U64  # unix milliseconds
-    token: Short = ""  # id of the join token that the host used; "" for the shared token
+    token: Short = ""  # id of the join token that the host used; "" if it used the ring key itself
     proof: Proof = b""
 
 
@@ -397,10 +399,10 @@ class Service(Extensible, frozen=True, array_like=True, gc=False):
 
     network: Id16
     name: Name  # lower case
-    index: U64  # its allocation in the network's index space
+    index: U64  # the position of its virtual addresses within the network
     ips: Annotated[tuple[PackedIp, ...], msgspec.Meta(max_length=8)]  # derived from ``index``
     creator: Id16  # the host that allocated the index, and gets it back when the service is removed
-    # The id of the grant that set the index aside; b"" on a `bridge` network.
+    # The id of the grant that reserves ``index`` for this service; b"" on a `bridge` network.
     grant: Annotated[bytes, msgspec.Meta(max_length=16)] = b""
     created_ms: U64 = 0
     ports: Annotated[tuple[Short, ...], msgspec.Meta(max_length=256)] = ()  # as in "80:8000/tcp"
@@ -409,7 +411,7 @@ class Service(Extensible, frozen=True, array_like=True, gc=False):
     selector: Annotated[tuple[Short, ...], msgspec.Meta(max_length=64)] = ()
     published: Annotated[tuple[Short, ...], msgspec.Meta(max_length=256)] = ()  # as in "8080:80/tcp"
     check: Short = ""  # the health check, such as "tcp:80" (services/checkspec.py)
-    affinity: bool = False  # a client's address alone decides its backend
+    affinity: bool = False  # connections from one client address all go to the same backend
     proof: Proof = b""
 
 
@@ -430,8 +432,8 @@ class Isolation(Extensible, frozen=True, array_like=True, gc=False):
     selector: Short
     egress: bool = False  # restrict the endpoints' outgoing connections instead of their incoming ones
     audit: bool = False  # traffic that no rule allows is only counted, not dropped
-    # Only in a tombstone: the ids and version counters of other isolations. The deletion takes effect on a
-    # host only once those isolations have arrived there (policy/records.py).
+    # Only in a tombstone: the ids and version counters of isolations that a host must have received before it
+    # lifts this one, so that endpoints are not left open in between (policy/records.py).
     after: Annotated[tuple[tuple[Id16, U64], ...], msgspec.Meta(max_length=1024)] = ()
     proof: Proof = b""
 
@@ -440,18 +442,18 @@ class Attachment(Extensible, frozen=True, array_like=True, gc=False):
     """The namespace and devices of a local endpoint. Never leaves this host."""
 
     boot_id: Short
-    # SO_NETNS_COOKIE, which together with ``boot_id`` identifies the namespace. HOST_NETNS means that the
-    # endpoint is the host itself, and ``peer_if`` is not moved. Docker moves the peer itself, so its
-    # endpoints have UNKNOWN_NETNS.
+    # The namespace's SO_NETNS_COOKIE, which identifies it together with ``boot_id``. HOST_NETNS if the
+    # endpoint is the host itself. UNKNOWN_NETNS for Docker, which moves the interface into the container on
+    # its own.
     netns_cookie: U64
     # The caller's name for the namespace. For Docker, it has the prefix "docker:".
     netns_path: Annotated[str, msgspec.Meta(max_length=4096)]
     ifname: IfName
-    # ``host_if`` stays in the host's namespace, and the caller moves ``peer_if``.
+    # ``host_if`` stays in the host's namespace. The attaching program moves ``peer_if`` into the container.
     host_if: IfName
     peer_if: IfName
-    # The runtime's key: "cni/NETWORK/CONTAINER/IFNAME", "docker/NETWORK/ENDPOINT" with Docker's ids, or ""
-    # for meshctl.
+    # How the container runtime identifies the endpoint: "cni/NETWORK/CONTAINER/IFNAME",
+    # "docker/NETWORK/ENDPOINT" with Docker's ids, or "" for meshctl.
     owner: Annotated[str, msgspec.Meta(max_length=4096)] = ""
     # Name and ifindex of a macvlan's or ipvlan's parent; "" and 0 for other drivers.
     parent: Annotated[str, msgspec.Meta(max_length=15)] = ""
@@ -467,14 +469,15 @@ class BridgePort(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     name: IfName
     mac: Mac
-    # The boot id, and the NIC's and the bridge's ifindex, for which the saved configurations below are valid.
+    # The saved configurations below apply only during this boot, and to the NIC and bridge with these
+    # ifindexes.
     boot_id: Short
     index: U32
     bridge_index: U32 = 0
-    # When the NIC is taken out of the bridge again unless the change is confirmed (CLOCK_BOOTTIME). 0 once it
-    # is confirmed.
+    # Unless the operator confirms the change by this time (CLOCK_BOOTTIME), the NIC is taken out of the
+    # bridge again. 0 once confirmed.
     deadline_ms: U64 = 0
-    # When the NIC joined the bridge (CLOCK_BOOTTIME). The lifetimes in ``configuration`` count from then.
+    # When the NIC joined the bridge (CLOCK_BOOTTIME). Address lifetimes in ``configuration`` count from then.
     moved_ms: U64 = 0
     # The NIC's (``configuration``) and the bridge's (``before``) configuration before the NIC joined, as
     # netlink messages (kernel/devices/configuration.py).
@@ -530,7 +533,7 @@ class Takeover(Extensible, frozen=True, array_like=True, gc=False):
 
 
 class Confirmed(Extensible, frozen=True, array_like=True, gc=False):
-    """Marks one of this host's grants as usable (state/addresses/confirm.py). Never leaves this host."""
+    """Marks a grant to this host as usable, because all its confirmers have it on disk. Host-local."""
 
     network: Id16
 
@@ -553,12 +556,12 @@ class DockerNetwork(Extensible, frozen=True, array_like=True, gc=False):
     """Maps a Docker network to a meshd network. Never leaves this host, as each engine has its own ids."""
 
     docker_id: Short
-    # Id of the meshd network called ``name``. If b"", the network is the one that has ``subnets``.
+    # Id of the meshd network called ``name``. If b"", the meshd network is looked up by ``subnets`` instead.
     network: Annotated[bytes, msgspec.Meta(max_length=16)]
     name: Name
     # The subnets as Docker knows them.
     subnets: Annotated[tuple[Subnet, ...], msgspec.Meta(max_length=8)]
-    # The JSON request from which a network identified by its subnets is recreated if it is missing.
+    # If the network is looked up by ``subnets``: the JSON request that recreates it when it is missing.
     request: Annotated[str, msgspec.Meta(max_length=16384)] = ""
     # The indices of ``aux_ips`` (state/addresses/singles.py).
     aux: Annotated[tuple[U64, ...], msgspec.Meta(max_length=256)] = ()
@@ -579,8 +582,8 @@ class KindSpec(NamedTuple):
     signed: bool = False
     # Earlier versions wrote these records unsigned, so such a record is accepted and signed on receipt.
     once_unsigned: bool = False
-    restorable: bool = True  # withdrawing a signed record restores the version that it replaced
-    # Losing a tombstone would be a security risk, so a roll that is short of space omits these last.
+    restorable: bool = True  # if an expulsion invalidates a record, its previous version is restored
+    # Reviving a deleted record is a security risk, so a roll that lacks space omits other tombstones first.
     vital_tombstones: bool = False
 
 
@@ -612,7 +615,7 @@ KINDS: dict[int, KindSpec] = {
     Kind.LOCAL_RULE: KindSpec(Rule, Rule),
     Kind.LOCAL_ISOLATION: KindSpec(Isolation, Isolation),
 }
-"""Every known kind. The codec, the store, the warden and the rolls use the tables derived from it below."""
+"""Every known kind of record. Other modules mostly use the lookup tables that are derived from it below."""
 
 LIVE_BODY = {kind: spec.body for kind, spec in KINDS.items()}
 DEAD_BODY = {kind: spec.tombstone for kind, spec in KINDS.items() if spec.tombstone}
@@ -629,8 +632,8 @@ class Item(msgspec.Struct, frozen=True, gc=False):
     version: Version
     body: Body
     dead: bool = False
-    # For ENDPOINT records: the host that wrote it, and that host's write number, which is compared with its
-    # floor. Zero for other kinds.
+    # For ENDPOINT records: the host that wrote the record, and its sequence number on that host. The record
+    # is void once that host's floor reaches ``seq``. Zero for other kinds.
     origin: bytes = bytes(ID_BYTES)
     seq: int = 0
 

@@ -27,8 +27,8 @@ from meshd.wire.hostkeys import expulsion, signed
 from meshd.wire.rolls import Keys, Listed
 
 NO_STAMP = bytes(proofs.STAMP_BYTES)
-"""A signature's stamp identifies the rolls that the signer knew. This stamp matches no set of rolls, and is
-used for a record that an expelled host may have sent.
+"""A stamp is the part of a signature that identifies the rolls that the signer knew. This one matches no
+rolls. A host uses it to sign a received record that may have come from an expelled host.
 """
 
 # An admission's version counter is this value minus its time, so that the earliest admission wins.
@@ -40,7 +40,7 @@ class Trust(NamedTuple):
 
     secret: bytes  # its private host key
     cluster: bytes  # the cluster's id
-    operators: Callable[[], Iterable[bytes]]  # the operator's public key, and former ones that still count
+    operators: Callable[[], Iterable[bytes]]  # returns the operator's public key, and old ones still trusted
 
     def signed(self, signature: bytes, text: bytes) -> bool:
         """Return whether an operator signed ``text``."""
@@ -55,7 +55,7 @@ class Authority:
         self._trust = trust
         self._store = store
         self._signer = proofs.Signer(trust.secret)
-        self._heads: list[Listed] = []  # the rolls that no other one replaces
+        self._heads: list[Listed] = []  # the rolls in force: those that no later roll replaces
         self._admitted: dict[HostId, Keys] = {}  # hosts admitted since the latest roll
         self._signers = {self._signer.public}  # signing keys of the admitted hosts and of this host
         self.rolls: dict[bytes, Roll] = {}
@@ -63,11 +63,11 @@ class Authority:
         """Hash of the known rolls."""
         self.expelled: dict[HostId, Forgotten] = {}
         self.without = _hash(())
-        """Hash of the expelled hosts, as in RingKeyFacts."""
+        """Hash of the expelled hosts' ids, for comparison with ``RingKeyFacts.without``."""
 
     # --- records signed by the operator ---------------------------------------------------------------------
     def genuine(self, item: Item) -> bool:
-        """Return whether a record that only the operator may cause has the operator's signature."""
+        """Return False if a record is a roll or an expulsion and lacks a valid operator signature."""
         body, cluster = item.body, self._trust.cluster
         if isinstance(body, Roll):
             text = rolls.text(cluster, body.expelled, item.id)
@@ -78,9 +78,10 @@ class Authority:
         return True
 
     def is_expulsion(self, item: Item) -> bool:
-        """Return whether a record that is ``genuine``, or in the store, expels a host.
+        """Return whether a record expels a host. It must have passed ``genuine``, or be in the store.
 
-        It is not verified again, so changing the operator's key does not undo an expulsion.
+        A signature that ``genuine`` has checked is not checked again, so replacing the operator's key does
+        not undo an expulsion.
         """
         body = item.body
         if not isinstance(body, Forgotten) or not body.number:
@@ -89,12 +90,12 @@ class Authority:
         return item.version.incarnation > 0 or self._trust.signed(body.signature, text)
 
     def is_notice(self, body: Forgotten) -> bool:
-        """Return whether a record tells this host of its own expulsion, with the signature of the roll."""
+        """Return whether this is a validly signed notice of this host's own expulsion (Warden._notice)."""
         return self._trust.signed(body.signature, rolls.text(self._trust.cluster, self._me, body.roll))
 
     @property
     def complete(self) -> bool:
-        """Whether this host has the roll of every known expulsion, and the expulsion of every known roll."""
+        """Whether no record of a known expulsion is missing: each needs its FORGOTTEN record and its roll."""
         named = {body.roll for body in self.expelled.values() if body.roll}
         expelled = {roll.expelled for roll in self.rolls.values()} - {self._me}
         return named <= self.rolls.keys() and expelled <= self.expelled.keys()
@@ -112,13 +113,13 @@ class Authority:
             self._signers.add(body.signer)
 
     def review(self) -> None:
-        """Recompute the members from all rolls and admissions. Call after a roll was noted."""
+        """Recompute the members from all rolls and admissions. Call this after passing a roll to ``note``."""
         listed = {roll_id: Listed(roll) for roll_id, roll in self.rolls.items()}
         replaced = {roll_id for each in listed.values() for roll_id in each.replaces}
         self._heads = [each for roll_id, each in listed.items() if roll_id not in replaced]
         self.stamp = _hash(self.rolls)
         self._admitted, self._signers = {}, {self._signer.public}
-        # An admitted host admits others, so repeat until no more are found.
+        # A newly admitted host may have admitted others, so repeat until a pass finds no new member.
         waiting = [item for item in self._store.all(Kind.ADMISSION) if self._heads and self._recent(item)]
         while found := [item for item in waiting if self._admits(item)]:
             for item in found:
@@ -131,7 +132,7 @@ class Authority:
         return host == self._me or self.on_record(host)
 
     def on_record(self, host: HostId) -> bool:
-        """Return whether a host is on every roll in force, or was admitted since."""
+        """Return whether a host is listed on all current rolls, or was admitted after them."""
         return host in self._admitted or all(host in roll.hosts for roll in self._heads)
 
     def has_key(self, host: HostId, key: bytes) -> bool:
@@ -141,18 +142,19 @@ class Authority:
         return all(roll.has_key(host, key) for roll in self._heads)
 
     def has_other_key(self, host: HostId, key: bytes) -> bool:
-        """Return whether a host is a member with another host key, so that ``key`` is an impostor's."""
+        """Return whether a host is a member whose host key is not ``key``, which indicates an impostor."""
         recorded = host != self._me and self.member(host) and not self.has_key(host, b"")
         return recorded and not self.has_key(host, key)
 
     def knows(self, host: HostId, facts: MemberFacts) -> bool:
-        """Return whether a host is a member with both of these keys."""
+        """Return whether a host is a member, and the host key and signing key in ``facts`` are accepted."""
         return self.has_key(host, facts.key) and (not facts.signer or self._counts(facts.signer))
 
     def admission(self, host: HostId, keys: Keys, by: HostId, at_ms: int, token: str = "") -> Item:
         """Build the record that admits a host.
 
-        It supersedes an admission from before the latest roll, or one without a signer.
+        Its version beats that of an admission from before the latest roll. An admission that includes the
+        host's signing key also beats one that does not.
         """
         version = Version(2 * len(self.rolls) + bool(keys.signer), LATEST_MS - at_ms, self._me)
         return self.vouch(Item(Kind.ADMISSION, host, version, Admission(*keys, by, at_ms, token)))
@@ -175,7 +177,7 @@ class Authority:
         return self._signer.sign(item)
 
     def vouch(self, item: Item, *, safe: bool = True) -> Item:
-        """Sign a record on behalf of another host. ``safe`` means that it cannot be an expelled host."""
+        """Sign a record on behalf of another host. Pass ``safe=False`` if that host may be expelled."""
         if not carries_authority(item):
             return item
         return self._signer.sign(item, self.stamp if safe else NO_STAMP)
@@ -195,7 +197,7 @@ class Authority:
         )
 
     def listed(self, item: Item) -> bool:
-        """Return whether every roll in force lists this version of a record."""
+        """Return whether all current rolls list this version of a record."""
         return all(roll.has_record(item) for roll in self._heads)
 
     def signed_items(self) -> Iterator[Item]:
@@ -212,7 +214,7 @@ class Authority:
             if item.kind == Kind.ADMISSION or self.is_expulsion(item):
                 return False
             if item.kind == Kind.NETWORK and not item.dead and item.version.counter:
-                return True  # list it, so that hosts can tell which network updates came after the roll
+                return True  # listing it lets hosts tell which updates of the network came after the roll
             author = proofs.author(item)
             return author is None or bool(author.stamp) or author.signer not in signers
 

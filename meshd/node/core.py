@@ -1,9 +1,9 @@
 """The gossip core of one host. No I/O.
 
 Its inputs are datagrams, records and the time. Its outputs are datagrams, events and one deadline. After
-every call that takes ``now``, the driver (runtime/gossip.py or tests/sim/world.py) must drain
-``take_datagrams`` and ``take_events`` and set a timer for ``deadline``. swim decides which hosts are alive,
-the store decides which record wins, and the sealer decides whose datagrams are accepted.
+every call that takes ``now``, the caller (runtime/gossip.py or tests/sim/world.py) must drain
+``take_datagrams`` and ``take_events`` and set a timer for ``deadline``. swim/ decides which hosts are alive,
+the store decides which record wins, and wire/seal.py decides whose datagrams are accepted.
 """
 
 import math
@@ -95,11 +95,11 @@ DATAGRAM_REPAIR_BUCKETS = 8  # if more digest buckets differ, anti-entropy uses 
 DIFFERING_CONTACTS = 2
 ANNOUNCE_ABOVE_BYTES = 1000  # larger records are not gossiped: peers are told to fetch them over TCP
 REPAIR_IDLE_S = 0.5  # minimum interval between two anti-entropy exchanges with the same peer
-# The most records received in one sync that are forwarded to neighbours. Anti-entropy spreads the rest.
+# Of the records received in one sync, at most this many are gossiped on. Anti-entropy spreads the rest.
 FLOOD_SYNC_MAX_ITEMS = 500
 STAMPS_PER_DATAGRAM = 20  # a stamp (a record's key and version) takes 50 bytes
 FETCH_AGAIN_S = 3.0  # an announced record that has not arrived is requested again after this delay
-FETCHES_REMEMBERED = 1024  # how many fetches are remembered; forgetting one only repeats the request
+FETCHES_REMEMBERED = 1024  # pending fetches to track; an untracked record may just be requested twice
 # Limit on concurrent outgoing syncs. After a partition, a host would otherwise sync with all peers at once.
 SYNCS_AT_ONCE = 8
 IP_UDP_BYTES = {4: 28, 16: 48}  # size of the IP and UDP headers, by the size of an address
@@ -107,12 +107,12 @@ IP_UDP_BYTES = {4: 28, 16: 48}  # size of the IP and UDP headers, by the size of
 _GONE = ("failed", "left")
 _SWIM_MESSAGES = (msg.Ping, msg.Ack, msg.PingReq, msg.Nack, msg.IndirectAck, msg.Suspect, msg.Restarting)
 _ANSWERS = (msg.Ack, msg.Nack, msg.IndirectAck, msg.MtuAck)
-# Size of the cache of decoded messages. It pays off because all neighbours send an update as the same bytes.
+# How many decoded datagrams are cached. Several neighbours often forward an update as the same plaintext.
 DATAGRAMS_REMEMBERED = 64
 
 
 class Node:
-    """One host's core for one run of the daemon. It keeps one session unless that must be renewed."""
+    """The gossip core of one host, for one run of its daemon."""
 
     def __init__(
         self,
@@ -132,7 +132,7 @@ class Node:
         """Create the core from ``store``, which holds the records loaded from disk.
 
         ``incarnation`` is the start time in unix milliseconds. ``wall_offset_s`` is the wall clock minus
-        ``now``, used only as a hint. ``facts.session`` must be new.
+        ``now``, and need not be exact. ``facts.session`` must never have been used before.
         """
         self.me = me
         self.store = store
@@ -153,7 +153,7 @@ class Node:
         self.heard_from: dict[HostId, Address] = {}
         """The source address of each host's last datagram."""
         self.seen_at: dict[HostId, bytes] = {}
-        """This host's packed address as each peer last saw it in a stream probe."""
+        """For each peer, the packed source address that it saw on this host's last TCP probe."""
         self._started = now
         self._joined = False
         self._equal: set[HostId] = set()
@@ -169,7 +169,7 @@ class Node:
         self.heard_at = -math.inf
         """When a datagram from another host was last read."""
         self._unread_by: set[HostId] = set()
-        """The peers that have answered only by stream since any peer last answered a datagram."""
+        """The peers that answer only over TCP. Cleared whenever any peer answers over UDP."""
         self.swim = Swim(
             me, facts, incarnation=incarnation, rng=rng, now=now, wall_offset_s=wall_offset_s,
             digest=lambda: store.digest,
@@ -296,7 +296,7 @@ class Node:
         return self._path_mtu.carries(peer)
 
     def stream_pong(self, peer: HostId, nonce: int, now: float, seen: bytes = b"") -> None:
-        """Process the answer to a fallback probe over a stream.
+        """Process a peer's answer to the TCP probe that follows an unanswered UDP ping.
 
         Since UDP is not getting through to this peer, a sync over TCP is started too. That sync is also how
         two daemons with the same identity learn of each other. ``seen`` is this host's packed address as the
@@ -320,8 +320,8 @@ class Node:
     def renew(self, why: str, now: float) -> None:
         """Switch to a new session, as after a restart, and drop unsent datagrams.
 
-        This host's memory may have been rolled back to a snapshot. Its peers have then already seen its next
-        counters, and reusing them would repeat nonces.
+        Needed if this host may be a VM that was reverted to a snapshot. Its datagram counter has then gone
+        back too, so keeping the session would reuse nonces.
         """
         self._datagrams.clear()
         self._probes.clear()
@@ -346,7 +346,7 @@ class Node:
         self._settle(now)
 
     def take_fetched(self, item: Item, peer: HostId, now: float) -> None:
-        """Merge a record that was fetched for FetchWanted."""
+        """Merge a large record that the caller has fetched in response to a FetchWanted event."""
         self._take(item, peer, now)
         self._settle(now)
 
@@ -380,7 +380,7 @@ class Node:
     def distrust(self, why: str, now: float) -> None:
         """Treat this host's own state as lost, until it has been compared with peers again (``in_sync``).
 
-        Emits the alarm ``rolled-back`` now, and ``relearnt`` at the end.
+        Raises the alarm ``rolled-back``. The event ``relearnt`` clears it once the comparison is done.
         """
         self._relearning = True
         self.set_in_sync(False, now)
@@ -394,8 +394,8 @@ class Node:
     def take_probes(self) -> list[tuple[bytes, Address]]:
         """Drain the MTU probes, which must be sent without fragmentation.
 
-        A probe that is too large to leave this host counts as lost. There are none until ``underlay`` is
-        called.
+        A probe that exceeds the local interface's MTU counts as lost. No probes are produced until
+        ``underlay`` has been called.
         """
         return drain(self._probes)
 
@@ -424,9 +424,10 @@ class Node:
         return [member for member in present if self.store.get(Kind.FORGOTTEN, member.id) is None]
 
     def unheard(self, now: float) -> list[Member]:
-        """Return the members whose state is not yet compared with this host's, and sync with live ones.
+        """Return the members whose records this host has not yet compared with its own (survey.py).
 
-        Taking over a forgotten host's blocks has to wait until this list is empty.
+        Also starts a sync with the live ones. This host must not take over a forgotten host's address blocks
+        until the list is empty.
         """
         return self.survey.ask(self.others(), now)
 
@@ -437,9 +438,9 @@ class Node:
     def in_sync(self, now: float) -> bool:
         """Return whether this host may delete kernel objects that it has no record of.
 
-        It may once its digest has matched those of two peers (or of the only one), or it has been alone for
-        ALONE_S. The result stays true until ``distrust``. After that, being alone counts only if no other
-        member is known.
+        It may once its digest has matched those of two peers (or of the only one), or it has had no live peer
+        for ALONE_S. The result stays true until ``distrust`` is called. After ``distrust``, the ALONE_S rule
+        applies only if this host knows of no other member, not even a failed one.
         """
         if not self._in_sync:
             peers = [host for host in self.swim.alive_ids() if host != self.me]
@@ -476,7 +477,7 @@ class Node:
     def rotate(self, now: float, wall_ms: int) -> Item:
         """Create a new ring key and return its record.
 
-        The caller must store the ring from RingChanged on disk before it commits the record.
+        The caller must save the keyring from the RingChanged event to disk before it commits the record.
         """
         item = self.ring.make(self.authority, now, wall_ms)
         self._settle(now)
@@ -487,14 +488,14 @@ class Node:
         return self.dismissal.record is None and self.ring_talk.due(self.me, self.swim.alive_ids(), now)
 
     def admit(self, applicant: Applicant, source: Address, now: float, wall_ms: int) -> None:
-        """Answer a host that wants to join with a token. First commit the records from Gate.paperwork."""
+        """Answer a host that wants to join with a token. Commit Gate.paperwork's records before this call."""
         self.ring_talk.answer_applicant(applicant, source, now, wall_ms)
 
     def refuses(self, host: HostId, key_id: int) -> str:
-        """Return the reason for rejecting a host that uses this ring key, or "".
+        """Return why a host that uses the ring key ``key_id`` is rejected, or "" if it is accepted.
 
-        Only known hosts may use a former key. An unknown host has it from a token that the rotation
-        invalidated.
+        Only known hosts may use a ring key from before the last rotation. An unknown host must have taken
+        that key from an old join token, and a rotation invalidates tokens.
         """
         if host in self.authority.expelled:
             return "expelled"
@@ -529,23 +530,23 @@ class Node:
             self._news([host], item, own=False)
 
     def _dismissed(self, record: Item, now: float) -> None:
-        """Store the confirmed record that says that this host was forgotten."""
-        if record.version == FOUNDING:  # this host was refused the ring key, so it can never sync
+        """Store the record that this host was forgotten, now that the other members have confirmed it."""
+        if record.version == FOUNDING:  # built from a refusal of the ring key, without which no sync can run
             self.set_in_sync(True, now)
         self.merge(record, None, now, flood=False)
 
-    # --- for Warden, as are ``merge`` and ``place`` ---------------------------------------------------------
+    # --- called by Warden, which also uses ``merge`` and ``place`` ------------------------------------------
     def emit(self, *events: NodeEvent) -> None:
-        """Report events to the driver."""
+        """Queue events for ``take_events``."""
         self._events += events
 
     def send_at_once(self, host: HostId, item: Item, now: float) -> None:
-        """Send one record to a host immediately, before its session is dropped, if it has one."""
+        """Send one record to a host immediately, bypassing the outbox. Does nothing without a session."""
         if self.sealer.session_of(host) is not None:
             self._seal(host, join([encode_message(msg.News((item,)))]), now)
 
     def set_in_sync(self, in_sync: bool, now: float) -> None:
-        """Make ``in_sync`` true, or false until this host has compared with its peers again."""
+        """Set the result of ``in_sync``. False lasts until this host has compared digests again."""
         self._in_sync, self._started = in_sync, now
         self._equal.clear()
 
@@ -601,7 +602,7 @@ class Node:
                 self._events.append(Received(sender, message))
 
     def _announced(self, sender: HostId, message: msg.Announce, now: float) -> None:
-        """Fetch missing records from the first of the neighbours that announce them."""
+        """Fetch the announced records that this host lacks, unless it is already fetching them."""
         missing: list[Key] = []
         for stamp in message.stamps:
             key = Key(stamp.kind, stamp.id)
@@ -618,7 +619,7 @@ class Node:
             del self._fetching[next(iter(self._fetching))]
 
     def _compare_buckets(self, sender: HostId, theirs: msg.Buckets, now: float) -> None:
-        """Answer bucket hashes (repair, step 2), or start a sync when the difference is large."""
+        """Answer a peer's bucket hashes with stamps (spread/repair.py), or sync if too much differs."""
         if theirs.count & (theirs.count - 1) or theirs.count > DATAGRAM_BUCKETS:
             self.counters["refused bucket count"] += 1
             return
@@ -635,10 +636,10 @@ class Node:
             self._urgent(sender, messages)
 
     def _asked_for(self, theirs: msg.Stamps) -> bool:
-        """Return whether these stamps can be an answer to this host's Buckets message.
+        """Return whether a Stamps message is a plausible answer to a Buckets message from this host.
 
-        The table may have doubled since then. With even fewer buckets, each would hold too many records for
-        repair by datagram.
+        Its bucket count may be half of this host's, because the digest table may have doubled meanwhile. A
+        lower count is refused: each bucket would hold too many records for a repair over UDP.
         """
         own, count = self.store.digests.count, theirs.count
         few = len({*theirs.buckets}) <= DATAGRAM_REPAIR_BUCKETS
@@ -647,7 +648,7 @@ class Node:
     def _take(self, item: Item, source: HostId | None, now: float, *, flood: bool = True) -> None:
         """Validate and merge one record. If it is newer, forward it to the neighbours."""
         if item.kind == Kind.MEMBER and not obeyed(item):
-            # The impossible record is not stored, so its host need not raise its incarnation to refute it.
+            # Do not store an implausible record: the host that it describes might be unable to refute it.
             self.counters["refused wild claim"] += 1
             self.swim.observe(item, now)  # only so that swim emits a WildClaim event
             return
@@ -659,7 +660,7 @@ class Node:
         self.merge(item, source, now, flood=flood)
 
     def merge(self, item: Item, source: HostId | None, now: float, *, flood: bool = True) -> None:
-        """Merge an item that may enter the store, and act on it if it is newer."""
+        """Merge a record that has passed validation. If it is newer than the stored one, act on it."""
         changes = self.store.merge(item)
         if not changes:
             mine = self.store.lookup(item.key)
@@ -687,16 +688,16 @@ class Node:
             self.place(item, now)
             if item.id in self.swim.members or item.id not in self.store.shut_out:
                 self.swim.observe(item, now)
-            else:  # add the unadmitted host silently, since its admission may still arrive
+            else:  # a new host that is not admitted: track it without events, as its admission may follow
                 self.swim.load(item, now)
         elif source is not None and self._mine(item):
             what = "a peer holds newer records of this host than its own disk"
             self.distrust(f"{what}: the state was lost or rolled back", now)
 
     def _mine(self, item: Item) -> bool:
-        """Return whether only this host can have written a record, which should then be on its disk already.
+        """Return whether only this host can have written a record, so that its own disk should have had it.
 
-        Records of unknown kinds are excluded, because the meaning of their id is unknown.
+        Records of unknown kinds never count, because this version cannot tell what their id refers to.
         """
         if isinstance(item.body, Opaque | Forgotten | Admission):
             return False
@@ -725,7 +726,7 @@ class Node:
     def _pass_on(self) -> None:
         """Forward the new records in as few datagrams as possible.
 
-        The whole batch goes to the same hosts, except those that have already sent all of it.
+        All the records go to the same hosts. A host is skipped if it has itself sent every one of them.
         """
         if not self._fresh:
             return
@@ -757,7 +758,7 @@ class Node:
         if digest == self.store.digest:
             self.survey.matched(peer)
             self._agreed(peer, now)
-            self.in_sync(now)  # in_sync remembers a true result; evaluate it while the peer is alive
+            self.in_sync(now)  # latch the result now, because it counts only peers that are still alive
             return
         self._equal.discard(peer)
         self._differing += 1
@@ -796,7 +797,7 @@ class Node:
 
     # --- draining -------------------------------------------------------------------------------------------
     def _settle(self, now: float) -> None:
-        """Process the consequences of the inputs, then pack the outgoing datagrams."""
+        """Do the work that follows every input: switch keys, forward new records and pack datagrams."""
         if self._relearning and self.in_sync(now):
             self._relearning = False
             what = "this host has recovered its lost or rolled-back state"
@@ -831,7 +832,7 @@ class Node:
             for host, message in sends:
                 member = self.swim.members.get(host)
                 if isinstance(message, msg.Ping) and member is not None and member.state == "failed":
-                    # if both hosts have restarted meanwhile, the peer can only read a HELLO
+                    # Send a HELLO too. If both hosts have restarted, they have no session for the ping.
                     self.greetings.greet(member.address, now)
                 self._outbox.urgent(host, encode_message(message))
             for event in events:
@@ -869,8 +870,8 @@ class Node:
     def _unread(self, peer: HostId, now: float) -> None:
         """Note a peer that answers over TCP but not UDP, and renew the session if that may be the cause.
 
-        If two peers in a row (or the only one) do so, they are probably rejecting this session. If a new
-        session does not help, the network is at fault and the session is not renewed again.
+        If two peers in a row (or the only peer) answer only over TCP, they are probably rejecting this host's
+        session. If a new session does not help, the network is at fault, so there is no second renewal.
         """
         self._unread_by.add(peer)
         if len(self._unread_by) == min(2, len(self.swim.alive_ids()) - 1):

@@ -1,10 +1,11 @@
-"""Decides when a host accepts that it was forgotten.
+"""Decides when this host believes a record that says it was forgotten (removed from the cluster).
 
-Any member can write a ``forget``, including one whose expulsion this host has missed. A forgotten host tears
-down its containers' networks and stops, which cannot be undone. So it first asks every other member for the
-ring key, under their pairwise key. A member confirms the ``forget`` by refusing, once it has compared its own
-state with all the hosts that it knows. A member that knows of the expulsion does not refuse. Until all have
-confirmed, the forgotten host only stops giving out addresses.
+A forgotten host tears down its containers' networks and stops, which cannot be undone. But any member can
+write that record, even an expelled host whose expulsion this host has missed. So this host first asks every
+other member for the ring key, in a request that only that member can read. A member confirms the removal by
+refusing the key, once it has compared its state with all the hosts that it knows. A member that knows the
+record's author to be expelled does not refuse. Until all have confirmed, this host only stops giving out
+addresses.
 """
 
 import math
@@ -26,7 +27,7 @@ REINSTATED = AlarmKind("reinstated", ends=FORGOTTEN)
 
 ASK_EVERY_S = 0.5
 ASKED_AT_ONCE = 128
-STALE_S = 15.0  # a `forget` that no live member repeats for this long is considered withdrawn
+STALE_S = 15.0  # drop the report that this host was forgotten if no peer repeats it for this long
 
 
 class Dismissal:
@@ -50,7 +51,7 @@ class Dismissal:
         self.record: Item | None = None
         self.deadline = math.inf
         self._heard_at = -math.inf
-        # For each member that refused this host the ring key: whether it also confirmed the `forget`.
+        # The members that refused to give this host the ring key. True if they also confirmed its removal.
         self._answers: dict[HostId, bool] = {}
         self._asked = False
 
@@ -65,7 +66,8 @@ class Dismissal:
     def refused(self, answer: Answer | None, by: HostId, now: float, wall_ms: int) -> None:
         """Process a member's refusal of the ring key.
 
-        After a key rotation, a refusal is the only message that a forgotten host can read.
+        A host that was forgotten before a key rotation can decrypt nothing else, so it learns of its removal
+        from such a refusal.
         """
         me, members = self._swim.me, self._swim.members
         forgotten = answer in (Answer.FORGOTTEN, Answer.FORGOTTEN_UNCONFIRMED)
@@ -79,24 +81,23 @@ class Dismissal:
     def confirms(self, host: HostId, now: float) -> bool:
         """Return whether this host can confirm that ``host`` was forgotten.
 
-        It can once it has compared its state with all hosts that may know of an expulsion. Until then, each
-        call syncs with those hosts.
-
-        The forgotten host cannot ask hosts that joined while it was off, so this host answers for them.
+        The removal is void if an expelled host wrote it. So this host confirms only after comparing its state
+        with all hosts that may know of an expulsion, including those that ``host`` has never met. Until then,
+        each call starts syncs with them.
         """
         return not self._survey.ask((member for member in self._witnesses() if member.id != host), now)
 
     def cancel(self) -> None:
-        """Discard the unconfirmed `forget`. If it is still valid, peers will send it again."""
+        """Discard the unconfirmed report that this host was forgotten. If it is true, peers repeat it."""
         if self.record is not None:
             self._clear()
             self._report(REINSTATED("the report that this host was forgotten is not confirmed"))
 
     def tick(self, heard_at: float, now: float) -> list[Member]:
-        """Return the members to ask for the ring key now, and accept the record once all have confirmed it.
+        """Return the members to ask for the ring key now. Accept being forgotten once all confirm it.
 
-        ``heard_at`` is when this host last read a datagram. The first round is never enough, so that this
-        host has time to learn of members that joined while it was off.
+        ``heard_at`` is when this host last read a datagram. The removal is accepted only after a round of
+        requests, so that this host has time to learn of members that joined while it was off.
         """
         record = self.record
         if record is None or not isinstance(record.body, Forgotten) or now < self.deadline:
@@ -111,7 +112,7 @@ class Dismissal:
             self._accept(record, now)
             return []
         self._asked, self.deadline = True, now + ASK_EVERY_S
-        again = self._some(witnesses, 2)  # also ask any two members, so the `forget` does not go stale
+        again = self._some(witnesses, 2)  # keep asking two members, or the report expires (STALE_S)
         silent = [member for member in missing if member.id not in self._answers]
         names = text_first(sorted(member.facts.name for member in silent or missing), PEERS_NAMED_MAX)
         text = (
@@ -129,15 +130,15 @@ class Dismissal:
         self._answers.clear()
 
     def _witnesses(self) -> list[Member]:
-        """Return the hosts that may know of an expulsion.
+        """Return the hosts that may know of an expulsion that this host has missed.
 
-        That includes forgotten hosts, because an expelled host may have forgotten them first.
+        Hosts marked as forgotten are included, because the expelled host may have written those marks too.
         """
         return [
             member
             for member in self._swim.members.values()
             if member.id != self._swim.me
-            and member.facts.signer  # earlier versions do not answer
+            and member.facts.signer  # versions without a signing key do not answer
             and member.id not in self._authority.expelled
             and member.id not in self._store.shut_out
             and (member.state != State.LEFT or self._store.get(Kind.FORGOTTEN, member.id) is not None)

@@ -1,4 +1,4 @@
-"""The events that a Node reports to its driver, in addition to swim's."""
+"""The events that a Node reports to its caller, in addition to those in swim/events.py."""
 
 import msgspec
 
@@ -18,7 +18,7 @@ class Changed(msgspec.Struct, frozen=True):
 
 
 class SyncWanted(msgspec.Struct, frozen=True):
-    """Open a stream to ``peer`` and run SyncSession.opener; report with Node.sync_ended."""
+    """Asks the caller to run a SyncSession with ``peer`` over TCP, and then to call Node.sync_ended."""
 
     peer: HostId
     address: Address
@@ -33,7 +33,7 @@ class FetchWanted(msgspec.Struct, frozen=True):
 
 
 class StreamProbeWanted(msgspec.Struct, frozen=True):
-    """Try StreamPing over a stream, since UDP does not answer; report with Node.stream_pong."""
+    """Asks the caller to ping ``peer`` over TCP, as UDP failed, and pass any answer to Node.stream_pong."""
 
     peer: HostId
     address: Address
@@ -68,7 +68,7 @@ class JoinAsked(msgspec.Struct, frozen=True):
 
 
 class Refused(msgspec.Struct, frozen=True):
-    """A peer has refused this host the ring key; KeyExchange.refusal has the reason."""
+    """A peer has refused to give this host the ring key. KeyExchange.refusal has the reason."""
 
 
 class Withdrawn(msgspec.Struct, frozen=True):
@@ -78,7 +78,7 @@ class Withdrawn(msgspec.Struct, frozen=True):
 
 
 class AdmissionChanged(msgspec.Struct, frozen=True):
-    """``host`` was shut out because it is not an admitted member, or was let back in (Store.shut_out)."""
+    """``host`` is now ignored because no member has admitted it, or is no longer ignored (Store.shut_out)."""
 
     host: HostId
 

@@ -21,7 +21,7 @@ def remaining(node: Node) -> list[Member]:
 
 
 def staying(node: Node, expelled: HostId, without: Collection[HostId] = ()) -> list[Member]:
-    """Return the hosts that get the new ring key.
+    """Return the hosts that stay in the cluster after an expulsion, and so get the new ring key.
 
     A failed host at the expelled host's address is excluded, as it may be an earlier installation of the same
     machine.
@@ -54,7 +54,7 @@ def number(node: Node, host: HostId) -> int:
 def records(
     node: Node, host: HostId, serial: int, signature: bytes, roll: Roll | None, at_ms: int
 ) -> list[Item]:
-    """Return the records that expel a host. A new ring key has to follow."""
+    """Return the records that expel a host. The caller must rotate the ring key afterwards."""
     member, by = node.swim.members[host], node.swim.members[node.me].facts.name
     listing = [] if roll is None else [rolls.roll_item(roll, node.me)]
     body = Forgotten(member.facts.name, by, at_ms, serial, signature, b"".join(item.id for item in listing))
@@ -100,8 +100,8 @@ def still_needed(
 ) -> tuple[bytes, ...]:
     """Return the former operator keys that this host cannot drop yet.
 
-    All are kept until every member has been heard after ``since`` and trusts ``operator``. Until then, a
-    member may know of an expulsion that this host missed.
+    All are kept until every member has sent a datagram after ``since`` and trusts the new key ``operator``.
+    Until then, a member may hold an expulsion that this host missed and that only a former key verifies.
     """
 
     def agrees(member: Member) -> bool:
@@ -118,7 +118,7 @@ def still_needed(
 
 
 def _in_use(node: Node, cluster: bytes, key: bytes) -> bool:
-    """Return whether an operator key has signed an expulsion, a roll or the ring key's proof."""
+    """Return whether an operator key signed a stored expulsion or roll, or is needed for RingKeyFacts."""
     texts = [(getattr(item.body, "signature", b""), text) for item, text in signed_by_operator(node, cluster)]
     record = node.gate.record
     if record is not None and isinstance(record.body, RingKeyFacts):

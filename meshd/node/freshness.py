@@ -1,8 +1,8 @@
-"""Keeps a host whose state may be a backup from granting the same addresses twice.
+"""Keeps a host that may have been restored from a backup from granting the same addresses twice.
 
-A host cannot tell a reboot from a restored disk, or a step of its clock from a reverted snapshot. After
-either, it gives no addresses to other hosts until it has compared its state with hosts that it knew before.
-Hosts that it meets only afterwards do not count, because they may have learnt everything from this one.
+To the daemon, a restored disk looks like a reboot, and a reverted VM snapshot looks like a jump of the clock.
+After a reboot or a jump, a host therefore grants no addresses until it has compared its state with hosts that
+it knew before. Hosts that it meets later do not count, because they may have learnt everything from it.
 """
 
 from collections.abc import Callable
@@ -18,8 +18,8 @@ PEERS = 2  # compare with this many live hosts (if available), because one peer 
 class Freshness:
     """Tracks whether this host must still compare its state with peers before it grants addresses.
 
-    The pending check is stored on disk, so that it survives a restart of the daemon. ``others`` returns the
-    other members, and ``merge`` stores a record.
+    The peers to compare with are stored on disk, so that a restart of the daemon does not skip the
+    comparison. ``others`` returns the other members, and ``merge`` stores a record.
     """
 
     def __init__(
@@ -34,20 +34,20 @@ class Freshness:
         self._compared: set[HostId] = set()
 
     def doubt(self, now: float) -> None:
-        """Begin the check, unless one is already pending."""
+        """Stop granting addresses until this host has compared its state with the members that it knows."""
         self._compared.clear()
         if not self._former() and (others := self._others()):
             self._write(tuple(member.id for member in others), now)
 
     def compared(self, peer: HostId, now: float) -> None:
-        """Record that this host has all of a peer's records, and end the check if that is enough."""
+        """Note that this host has all of a peer's records. After enough peers, it may grant again."""
         if self._listed():
             self._compared.add(peer)
             if not self._pending():
                 self._write((), now)
 
     def waiting_for(self, now: float) -> list[Member]:
-        """Return the peers still to compare with, and sync with some. Empty if this host may grant."""
+        """Return the peers to compare state with before granting addresses, and start syncing with some."""
         pending = self._pending()
         self._survey.ask([member for member in pending if member.state == State.ALIVE][:PEERS], now)
         return pending
@@ -60,7 +60,7 @@ class Freshness:
         return [] if enough else missing
 
     def _former(self) -> list[Member]:
-        """Return the hosts that were members when the check began, and still are."""
+        """Return the hosts that were members when ``doubt`` suspended granting, and still are."""
         listed = {*self._listed()}
         return [member for member in self._others() if member.id in listed] if listed else []
 

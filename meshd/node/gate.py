@@ -20,7 +20,7 @@ TOKEN_ID_DIGITS = 8
 
 
 class NotCurrent(Exception):
-    """This host's own ring key is not current, so it can neither give nor refuse it."""
+    """This host's own ring key may be outdated, so it cannot answer a request for the key yet."""
 
 
 class Applicant(NamedTuple):
@@ -28,7 +28,7 @@ class Applicant(NamedTuple):
 
     host: HostId
     question: Question
-    token: Item  # the token's INVITATION record; the shared token's is built on demand and not stored
+    token: Item  # the token's INVITATION record; for the shared token, a stand-in that is not stored
 
 
 class Gate:
@@ -65,12 +65,12 @@ class Gate:
     # --- this host's key ------------------------------------------------------------------------------------
     @property
     def record(self) -> Item | None:
-        """The record of the cluster's ring key; None while the cluster has its first key."""
+        """The record that identifies the cluster's ring key; None until the first rotation."""
         return self._store.get(Kind.RING_KEY, bytes(ID_BYTES))
 
     @property
     def record_is_current(self) -> bool:
-        """Whether the ring key was made with exactly the expulsions and rolls that this host knows."""
+        """Whether the ring key's creator knew of exactly the same expulsions and rolls as this host."""
         authority, record = self._authority, self.record
         if record is None or not isinstance(record.body, RingKeyFacts):
             return not authority.expelled and not authority.rolls
@@ -87,7 +87,10 @@ class Gate:
         return recorded and self._authority.complete
 
     def briefing(self, had: Version) -> list[Item]:
-        """Return the records that a host needs to hand on the ring key. It ``had`` an earlier key version."""
+        """Return the expulsion records to send with the ring key to a host whose key had version ``had``.
+
+        The receiver needs them before it can give the key to other hosts.
+        """
         since = max(had.incarnation, self._keys.version.incarnation - 1)
         records: list[Item | None] = []
         for expelled, body in self._authority.expelled.items():
@@ -99,12 +102,12 @@ class Gate:
 
     # --- tokens ---------------------------------------------------------------------------------------------
     def token(self, key: RingKey, *, once: bool, expires_ms: int, now_ms: int) -> Item:
-        """Build the record of a token with its own key. Rotating the ring key invalidates it."""
+        """Build the record of a join token whose secret is ``key``. Rotating the ring key invalidates it."""
         body = Invitation(key.id, key.secret, once, expires_ms, (), check(self._keys.key), now_ms)
         return Item(Kind.INVITATION, token_key(key), Version(0, now_ms, self._me), body)
 
     def shared_token(self, key: RingKey) -> Item:
-        """Build a record for the shared token, which contains this ring key."""
+        """Build a stand-in record for the shared join token, whose secret is the ring key ``key`` itself."""
         body = Invitation(key.id, key.secret, ring=check(key))
         return Item(Kind.INVITATION, token_key(key), FOUNDING, body)
 
@@ -125,7 +128,7 @@ class Gate:
         return Answer.USED_UP if token.once and token.admitted else None
 
     def bind_earlier_tokens(self) -> list[Item]:
-        """Tie the tokens from an earlier version to the current ring key, and return their new records.
+        """Tie tokens that an earlier meshd issued to the current ring key, and return their new records.
 
         A token that is older than that key becomes invalid.
         """
@@ -137,7 +140,7 @@ class Gate:
         return bound
 
     def applicant(self, datagram: bytes, now: float) -> Applicant | None:
-        """Find the token under which a JOIN_ASK verifies, or return None."""
+        """Return the sender of a JOIN_ASK with the token that it used, or None if no known token fits."""
         key_id = PREFIX.unpack_from(datagram)[2]
         shared = map(self.shared_token, self._keys.ring(now).keys)
         for token in (*self._store.live(Kind.INVITATION), *shared):
@@ -149,7 +152,11 @@ class Gate:
         return None
 
     def judge(self, applicant: Applicant, now_ms: int) -> Answer | None:
-        """Return why an applicant is refused, after rereading its token, or None. Raises NotCurrent."""
+        """Return why an applicant is refused the ring key, or None if it gets the key.
+
+        Uses the token's latest record, as the token may have been used or revoked since the request arrived.
+        Raises NotCurrent if this host's own ring key may be outdated.
+        """
         token = self._store.lookup(applicant.token.key) or applicant.token
         return self.refusal(applicant.host, applicant.question.public, invitation(token), now_ms)
 

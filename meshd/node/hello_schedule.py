@@ -53,7 +53,7 @@ class HelloSchedule:
         self._first, self._join_at = True, now
 
     def hurry(self, now: float) -> None:
-        """Check soon whether any peer is alive, because a member's state has changed."""
+        """Bring the next round of HELLOs forward, because a member's state has changed."""
         self._join_at = min(self._join_at, now + JOIN_RETRY_S)
 
     def greet(self, address: Address, now: float) -> None:
@@ -81,7 +81,7 @@ class HelloSchedule:
                     self._retries[address] = (now + wait, 2 * wait)
 
     def join(self, members: Mapping[HostId, Member], now: float) -> None:
-        """Greet seeds and known members if no peer is alive, or else only seeds that are not live members."""
+        """Send HELLOs to the seeds that are not live members and, if no peer is alive, to known members."""
         if now < self._join_at:
             return
         alive = {member.address for member in members.values() if member.state == State.ALIVE} - {self.own}

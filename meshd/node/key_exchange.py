@@ -26,12 +26,12 @@ ASKED_AT_ONCE = 2
 WAITING_MAX = 64  # the most key requests that are queued until this host has the current ring key
 # A new ring key normally follows an expulsion at once. If none appears within this time, a host creates one.
 DUE_AFTER_S = 2.0
-# A ring key that was announced but has not arrived within this time is considered lost with its creator.
+# If an announced ring key has not arrived within this time, assume that the only host that had it is down.
 LOST_AFTER_S = 20.0
-# Hosts take turns to create an overdue ring key. Each waits this much longer than the previous host.
+# Hosts take turns, in order of id, to create a missing ring key. Each waits this much longer than the last.
 NEXT_MAKER_S = 10.0
 OFFER_EVERY_S = 1.0
-# After this many attempts to join with a token, retry only once per this many seconds.
+# After 60 unanswered attempts to join with a token, retry only every 60 s. The constant is both numbers.
 OFFER_SLOWLY_AFTER = 60
 
 
@@ -52,11 +52,11 @@ class _Waiting(NamedTuple):
 
 
 class KeyExchange:
-    """The key exchange of one host.
+    """Requests the ring key for this host, and answers other hosts' requests for it.
 
     ``send`` sends a datagram. ``addresses`` returns the other members' addresses. ``brief`` is called with
-    each member that was given the key, and the key version that it had before. ``confirms`` returns whether a
-    forgotten host may rely on this host's refusal (Dismissal.confirms).
+    each member that was given the key, and the key version that it had before. ``confirms`` returns whether
+    this host can confirm to a forgotten host that its removal is valid (Dismissal.confirms).
     """
 
     def __init__(
@@ -149,7 +149,8 @@ class KeyExchange:
                 if len(self._waiting) < WAITING_MAX:
                     self._waiting[host] = asked
                 return
-        # A forgotten host that knows of a later expulsion may have been forgotten by the expelled host.
+        # If the requester knows of an expulsion that this host missed, the expelled host may have forged the
+        # requester's removal. So ask the requester for its key instead of refusing it.
         knows_more = refusal == Answer.FORGOTTEN and theirs.incarnation > mine.incarnation
         if knows_more or (refusal is None and theirs > mine):
             self.ask(host, now, asked.source)
@@ -183,7 +184,7 @@ class KeyExchange:
         return reply
 
     def offer(self, token: RingKey, addresses: Sequence[Address], now: float) -> None:
-        """Request the ring key with a new token until a host answers, even though this host has a keyring."""
+        """Keep requesting the ring key with ``token`` until a host answers, in order to rejoin."""
         if token not in self._keys.ring(now).keys:
             self._offer, self._offer_at, self._offers, self.refusal = (token, addresses), now, 0, None
 
@@ -194,7 +195,7 @@ class KeyExchange:
             self.ask(source, now)
 
     def tick(self, alive: Iterable[HostId], now: float) -> None:
-        """Ask some ``alive`` hosts for the ring key if this host still lacks it, and present a new token."""
+        """Repeat the requests for a missing ring key: to some ``alive`` hosts, and with a pending token."""
         if self._keys.due_to_ask(now):
             peers = [host for host in alive if host in self._addresses()]
             for host in self._rng.sample(peers, min(ASKED_AT_ONCE, len(peers))):
@@ -214,7 +215,10 @@ class KeyExchange:
             self.ask_at(source, now)
 
     def ask_at(self, address: Address, now: float) -> None:
-        """Request the ring key from ``address``. A host that knows no members uses its key as a token."""
+        """Request the ring key from ``address``.
+
+        If this host knows no members yet, it sends a join request, with its own ring key as the token.
+        """
         addresses = self._addresses()
         for host in [host for host, at in addresses.items() if at == address][-ASKED_AT_ONCE:]:
             self.ask(host, now)
@@ -232,8 +236,8 @@ class KeyExchange:
     def due(self, me: HostId, alive: Iterable[HostId], now: float) -> bool:
         """Return whether ``me`` should replace the ring key because an expelled host may have it.
 
-        That happens after expulsions on both sides of a partition, for example. Hosts take turns by id until
-        one has done it. Call periodically.
+        That happens after expulsions on both sides of a partition, for example. Hosts wait for different
+        times, in order of id, so that normally only one creates a key. Call periodically.
         """
         if self._gate.current or not (self._authority.expelled or self._keys.version.incarnation):
             self._due_since = math.inf
@@ -241,8 +245,8 @@ class KeyExchange:
         self._due_since = min(self._due_since, now)
         waited_s = now - self._due_since
         if not self._keys.can_make(self._authority):
-            # If the records of the expulsion behind this key never arrive, the expelled host may have made
-            # the key.
+            # The key's version may claim an expulsion whose records never arrive. The expelled host itself
+            # may have made such a key, so allow another key to replace it.
             if waited_s >= LOST_AFTER_S:
                 self._keys.give_way()
             return False

@@ -15,7 +15,7 @@ from meshd.wire.codec import encode_news, join
 NEWS_BYTES_PER_S = 8_000_000  # rate limit for all record updates, own and relayed: 64 Mbit/s
 NEWS_BURST_BYTES = 1_000_000  # about 800 full datagrams before pacing starts
 
-_OVERHEAD = 16  # bytes for the msgpack array headers of the datagram, News and its records, rounded up
+_OVERHEAD = 16  # room for the msgpack array headers around the records in a datagram, rounded up
 
 
 class _Queue:
@@ -69,7 +69,7 @@ class Outbox:
         return sent
 
     def _datagram(self, queue: _Queue, items: deque[bytes]) -> bytes:
-        """Fill one datagram from ``queue``: urgent messages, then items as long as there are tokens."""
+        """Fill one datagram from ``queue``: urgent messages first, then records within the rate limit."""
         parts: list[bytes] = []
         room = PLAINTEXT_MAX_BYTES - _OVERHEAD
         while queue.urgent and (not parts or len(queue.urgent[0]) <= room):

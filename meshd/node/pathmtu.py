@@ -1,9 +1,9 @@
 """Path MTU discovery, using padded probes that must not be fragmented. No I/O.
 
-A path is measured when it is new, when either end's underlay or address changes, and on a reload. The first
-probe is as large as both underlays allow. Only if it is lost is the size searched for. If a host does not
-answer even small probes, its path stays unknown: it is down, or its version has no probes. All sizes are of
-whole IP packets, in bytes.
+A path is measured when it is new, when either end's underlay MTU or address changes, and on a reload. The
+first probe has the smaller of the two underlay MTUs. If it is lost, a binary search finds the largest size
+that passes. If a host does not answer even small probes, its path MTU stays unknown: it is down, or runs a
+version without MTU probes. All sizes are of whole IP packets, in bytes.
 """
 
 from collections import deque
@@ -18,7 +18,7 @@ from meshd.swim.outbox import drain
 # 1,000 hosts take 100 s.
 MTU_PROBE_GAP_S = 0.1
 MTU_PROBE_TIMEOUT_S = 0.3  # the same timeout as for a direct ping (swim/probe.py)
-# A size counts as too large after this many unanswered probes. The smallest such size is tested twice.
+# A size counts as too large after this many unanswered probes. The search ends by retesting the smallest one.
 MTU_PROBE_TRIES = 3
 
 # How often a path with the full MTU is measured again. One full-size probe costs as much as fifteen pings.
@@ -58,9 +58,9 @@ class _Round(msgspec.Struct):
     until: float = 0.0
 
     def answered(self) -> int | None:
-        """Note that ``size`` was answered.
+        """Note that a probe of ``size`` bytes was answered.
 
-        Returns the path MTU if that settles it, 0 if the answers contradict each other, and otherwise None.
+        Returns the path MTU if the search is over, None if it goes on, or 0 if the results are contradictory.
         """
         if self.confirming:
             return 0
@@ -68,7 +68,7 @@ class _Round(msgspec.Struct):
         return self._next()
 
     def unanswered(self) -> int | None:
-        """Note that all probes of ``size`` were lost. Return as ``answered``, or 0 if no size works."""
+        """Note that all probes of ``size`` were lost. Returns the path MTU, None to go on, or 0 to stop."""
         if self.confirming:
             return self.carried
         if self.size == self.floor:
@@ -105,7 +105,7 @@ class PathMtu:
         self._mine = 0
         self._theirs: dict[HostId, int] = {}  # the underlay MTU that each host publishes, alive or not
         self._peers: dict[HostId, Address] = {}
-        self._soon: dict[HostId, None] = {}  # peers to measure ahead of the regular rotation, in this order
+        self._soon: dict[HostId, None] = {}  # peers to measure next, ahead of the periodic measurements
         self._turns: deque[HostId] = deque()
         self._next_at = float("inf")
         self._rounds: dict[HostId, _Round] = {}
@@ -201,7 +201,7 @@ class PathMtu:
         """Drain the peers whose path has changed."""
         return drain(self._changed)
 
-    # --- one path after the other ---------------------------------------------------------------------------
+    # --- scheduling measurements ----------------------------------------------------------------------------
     def _hurry(self, peer: HostId, now: float) -> None:
         self._soon[peer] = None
         self._rounds.pop(peer, None)

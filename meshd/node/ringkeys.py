@@ -1,16 +1,16 @@
 """Tracks the cluster's ring key, switches to a new one, and fetches it if this host lacks it.
 
-A gossiped record (Kind.RING_KEY) announces *which* key is current. The key itself passes from host to host: a
-host that lacks it requests it from one that has it (wire/key_exchange.py), and the answer is encrypted with
-their pairwise key. So a host that was off during any number of rotations recovers by itself. gate.py decides
-which hosts get the key.
+A gossiped record (Kind.RING_KEY) announces *which* key is current. A host that lacks the key itself requests
+it from a peer (wire/key_exchange.py), which encrypts the answer with a key that only those two hosts share.
+So a host that was off during any number of rotations recovers by itself. gate.py decides which hosts get the
+key.
 
 A new key is accepted at once, and used for sending after USE_AFTER_S, when the other hosts have it. The
-previous key is accepted for KEEP_S more. After an expulsion it is dropped at once, and a host that still uses
-it must request the new one.
+previous key is still accepted for KEEP_S. After an expulsion, the previous key is dropped at once, and a host
+that still uses it must request the new one.
 
 The number of expulsions is the most significant part of a key's version. The operator signs that number, so
-an expelled host cannot create a key that outranks the one made without it.
+an expelled host cannot create a key with a higher version than the key made after its expulsion.
 """
 
 import hashlib
@@ -112,7 +112,7 @@ class RingKeys:
         self._others = {key: until for key, until in self._others.items() if key in keys}
 
     def give_way(self) -> None:
-        """Lower the ring key's version, so that any key made after as many expulsions replaces it."""
+        """Lower this host's ring key version so that any other key with the same expulsion count wins."""
         self._given = self._given._replace(version=FOUNDING._replace(incarnation=self.version.incarnation))
 
     def can_make(self, authority: Authority) -> bool:
@@ -125,7 +125,7 @@ class RingKeys:
         return authority.complete and authority.on_record(self._me) and known >= self._wanted.incarnation
 
     def make(self, authority: Authority, now: float, wall_ms: int) -> Item:
-        """Make a new ring key. The record is to be committed once the ring is on disk."""
+        """Make a new ring key and return its record. Save the keyring before committing the record."""
         latest = max(authority.expelled.items(), key=lambda each: (each[1].number, each[0]), default=None)
         expelled, signature, number = bytes(ID_BYTES), b"", 0
         if latest is not None:
@@ -166,7 +166,7 @@ class RingKeys:
         if version <= self._given.version:
             return False
         for key in (self._given.key, *self._others):
-            # the key was loaded from disk before its record
+            # This host may have the announced key already: the keyring on disk stores keys without versions.
             if (key.id, check(key)) == (facts.key_id, facts.check):
                 self._take(VersionedKey(version, key, facts.expelled, facts.signature), now, in_use=True)
                 return False
@@ -198,7 +198,7 @@ class RingKeys:
         return True
 
     def ask(self, host: HostId, now: float) -> bytes | None:
-        """Build a request for a newer ring key from ``host``, or return None if its key is unknown."""
+        """Build a request to ``host`` for a newer ring key. None if that host's public key is unknown."""
         key = self._pair_key(host, (self._me, host))
         return None if key is None else self._question(Type.KEY_ASK, 0, _Asked(key, now, host), b"")
 
@@ -240,7 +240,10 @@ class RingKeys:
 
     # --- answering ------------------------------------------------------------------------------------------
     def read_question(self, host: HostId, datagram: bytes) -> tuple[bytes, Question]:
-        """Verify a host's KEY_ASK. Return the key for the answer, and the request. Raises WireError."""
+        """Verify a host's request for the ring key. Raises WireError.
+
+        Return the key with which to encrypt the answer, and the decoded request.
+        """
         if (key := self._pair_key(host, (host, self._me))) is None:
             raise WireError("no-host-key")
         return key, open_question(key, datagram)

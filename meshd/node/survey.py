@@ -1,11 +1,12 @@
-"""Tracks which hosts this one has compared its state with since a host last left the cluster.
+"""Tracks the peers that this host has compared its state with since the last removal of any host.
 
 A comparison is a completed sync, or a probe that carried an equal digest. Afterwards this host has every
-record that the peer had, and the peer has been offered this host's. Hosts of every version take part, because
-no new message is needed.
+record that the peer had, and has offered its own to the peer. This needs no special message, so it works with
+every version of meshd.
 
-Steps that cannot be undone wait for a comparison with all hosts. That reveals every grant that a forgotten
-host made, and every expulsion that this host has missed (docs/addresses.md, docs/keys.md).
+Irreversible steps, such as taking over a forgotten host's addresses, wait for a comparison with all hosts.
+That reveals every grant that the forgotten host made, and every expulsion that this host has missed
+(docs/addresses.md, docs/keys.md).
 """
 
 from collections.abc import Callable, Iterable
@@ -29,7 +30,7 @@ class Survey:
     def note(self, item: Item) -> None:
         """Discard all comparisons if a new record removes a host from the cluster.
 
-        That host is no longer asked, and it may have passed records to hosts that were already compared.
+        The removed host may have sent its last records to a peer after this host had compared with that peer.
         """
         left = item.kind == Kind.MEMBER and item.version.counter == Rank.LEFT
         if left or item.kind in (Kind.FORGOTTEN, Kind.ROLL):
@@ -52,7 +53,7 @@ class Survey:
         self._continue(now)
 
     def ask(self, members: Iterable[Member], now: float) -> list[Member]:
-        """Return those of ``members`` that are not compared yet, and sync once with each that is running."""
+        """Return the ``members`` that this host has not compared state with, and sync with the live ones."""
         missing = [member for member in members if member.id not in self._compared]
         self._queue = [*dict.fromkeys([*self._queue, *missing])]
         self._continue(now)

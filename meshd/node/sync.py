@@ -1,11 +1,13 @@
-"""Anti-entropy over a stream: all differences between two stores, paged, without a size limit (Docker
-networkdb's bulk sync cuts off at 20 MB).
+"""Anti-entropy over TCP: exchanges all differences between two stores, in pages and without a size limit.
 
-Opener O, responder R, after the channel's mutual HELLO:
+By comparison, the bulk sync of Docker's networkdb stops at 20 MB.
+
+After the stream's handshake, the opener (O) and the responder (R) send these messages:
   O: SyncOpen              R: SyncOpen            (the larger bucket count is used)
   O: Buckets... Done       R: Stamps... Done      (what R holds in the buckets that differ)
   O: News... Want... Done  R: News... Done        (each now holds the union)
-Both sides are state machines over messages; runtime/streams.py and the simulator carry them."""
+This module does no I/O: runtime/streams.py or the simulator delivers the messages.
+"""
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 
@@ -28,7 +30,7 @@ Take = Callable[[Iterable[Item], HostId], None]
 
 
 class SyncSession:
-    """One side of one sync. ``finished`` once both sides have everything."""
+    """One side of one sync. ``finished`` becomes true once both sides have each other's records."""
 
     def __init__(self, store: Store, peer: HostId, take: Take) -> None:
         self._store = store
@@ -36,7 +38,7 @@ class SyncSession:
         self._take = take
         self._opener = False
         self._phase = "open"
-        self._differing: dict[int, None] = {}  # a dict, so that repeated buckets use no more memory
+        self._differing: dict[int, None] = {}  # used as a set, so a peer cannot grow it by repeating buckets
         # Keep the bucket count that is sent to the peer, because the store may grow during the sync.
         self._own_count = store.digests.count
         self._count = 1
@@ -97,9 +99,9 @@ class SyncSession:
 
 
 def pages(items: Iterable[Item]) -> Iterator[News]:
-    """Split records into News messages of about two stream records each.
+    """Split records into News messages of about _PAGE_BYTES each.
 
-    Records that determine the validity of others go first.
+    Rolls, admissions and removals of hosts go first, because they determine which other records are valid.
     """
     page: list[Item] = []
     size = 0

@@ -1,8 +1,8 @@
 """Creates the records by which a host takes over a forgotten host's address blocks, or gives them back.
 
-state/addresses/successors.py decides which host is the heir of a block. The heir takes it only after it has
-compared its state with every remaining member (survey.py). It then knows which addresses the forgotten host
-had given away, and that no member knows the author of the `forget` to be expelled.
+state/addresses/successors.py decides which host is the heir of a block. The heir takes the block only after
+it has compared its state with every remaining member (survey.py). It then knows which addresses the forgotten
+host had given away. It would also have learnt if the host that ran `meshctl forget` has been expelled.
 """
 
 from collections.abc import Collection, Sequence
@@ -25,10 +25,10 @@ def inherited(
 
 
 def due(node: Node, book: GrantBook, networks: Sequence[NetworkId]) -> list[Item]:
-    """Return the records of this host's pending takeovers. Commit them only if ``Node.unheard`` is empty.
+    """Return the records by which this host takes over the blocks that it inherits from forgotten hosts.
 
-    If another host wrote the `forget`, the takeover is marked as provisional, because that host may turn out
-    to be expelled.
+    Commit them only if ``Node.unheard`` is empty. If `meshctl forget` ran on another host, that host may turn
+    out to be expelled, so each grant comes with a TAKEOVER record that allows it to be undone.
     """
     forgotten = {item.id: item for item in node.store.all(Kind.FORGOTTEN)}
     records: list[Item] = []
@@ -41,7 +41,10 @@ def due(node: Node, book: GrantBook, networks: Sequence[NetworkId]) -> list[Item
 
 
 def withdrawn(node: Node, book: GrantBook, networks: Sequence[NetworkId]) -> tuple[list[Item], list[Key]]:
-    """Return the grants that undo takeovers whose `forget` was withdrawn, and the TAKEOVER keys to delete."""
+    """Undo the takeovers from hosts that are members again because their removal was invalid.
+
+    Return the grants that give the blocks back, and the keys of the TAKEOVER records to delete.
+    """
     marks = {
         item.id: item.body.forgotten
         for item in node.store.live(Kind.TAKEOVER)

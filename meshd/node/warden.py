@@ -75,7 +75,7 @@ class Warden:
         self._newcomers: dict[HostId, bytes] = {}
 
     def load(self, now: float) -> None:
-        """Apply the expulsions and rolls that are on disk. Call before swim is loaded."""
+        """Apply the expulsions and rolls that are on disk. Call before swim loads the member records."""
         for item in [*self._store.all(Kind.ROLL)]:
             if self._authority.genuine(item):
                 self._authority.note(item)
@@ -94,8 +94,8 @@ class Warden:
         if self._authority.rolls:
             new = member is None or not self._authority.knows(host, member.facts)
         else:
-            # Without a roll, admissions are not required, but they are recorded so that `meshctl expel` can
-            # show them. A host that is still joining admits nobody, because all hosts are new to it.
+            # Before the first roll, hosts need no admission, but it is recorded so that `meshctl expel` can
+            # show it. While this host is still joining it admits nobody, because all hosts are new to it.
             new = member is None and isinstance(opened, Greeting) and self._node.established
         if not new or host == self._me or not self._gate.current:
             return
@@ -106,7 +106,7 @@ class Warden:
         self.sponsor(host, now)
 
     def sponsor(self, host: HostId, now: float) -> None:
-        """Admit a host whose session used the current key, once that session's member record has arrived."""
+        """Admit a new host, if it has used the current ring key and its member record has arrived."""
         facts = self._store.body(Kind.MEMBER, host)
         if not isinstance(facts, MemberFacts) or self._newcomers.get(host) != facts.session:
             return
@@ -163,10 +163,10 @@ class Warden:
         self._mark_left(item.id, now)
 
     def _notice(self, item: Item, body: Forgotten) -> Item:
-        """Return the record that notifies an expelled host.
+        """Return the record that tells an expelled host of its expulsion.
 
-        The record carries the roll's signature instead of the expulsion's. With the expulsion's signature,
-        the host could create a ring key that outranks the new one.
+        The record carries the operator's signature of the roll, not of the expulsion. With the latter, the
+        expelled host could create a ring key that replaces the cluster's new one.
         """
         if not body.roll:
             return item
@@ -223,8 +223,8 @@ class Warden:
     def _review(self, now: float, *, at_start: bool = False) -> None:
         """Apply the rolls to all records and hosts.
 
-        At start, records without a proof are kept, because an earlier version ran here meanwhile and accepted
-        them from members.
+        With ``at_start``, unsigned records are kept. An earlier version of meshd, which does not sign, may
+        have run on this host and accepted them from members.
         """
         authority = self._authority
         authority.review()
@@ -247,17 +247,17 @@ class Warden:
     def _withdraw(self, item: Item, now: float) -> None:
         change = self._store.withdraw(item, self._authority.stands)
         self._node.emit(Changed(change, None), Withdrawn(item))
-        # The withdrawn record may have replaced valid ones that peers still have, so sync before deleting.
+        # Peers may still have a valid record that this one replaced. Delete no kernel objects until synced.
         if item.kind != Kind.ADMISSION:
             self._node.set_in_sync(False, now)
         left = self._store.get(Kind.MEMBER, item.id) if item.kind == Kind.FORGOTTEN else None
         if change.item is None and left is not None and left.version.counter == Rank.LEFT:
-            # `forget` also marked the host as left. Mark it as failed, which it refutes if it is running.
+            # The invalid removal marked the host as left. Mark it as failed, so that it can refute that.
             failed = Version(left.version.incarnation + 1, Rank.FAILED, left.version.writer)
             self._node.merge(msgspec.structs.replace(left, version=failed), None, now)
 
     def _revert_updates(self, item: Item, now: float) -> None:
-        """Undo invalid updates to a network that were carried over into a member's later, valid update."""
+        """Undo an expelled host's changes to a network, where a member's later update has preserved them."""
         versions = [*self._store.history(item.key), item]
         known = [at for at, each in enumerate(versions) if self._authority.listed(each)]
         since = versions[known[-1] :] if known else versions

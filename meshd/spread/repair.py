@@ -62,7 +62,7 @@ def stamp_messages(store: Store, buckets: Iterable[int], count: int, limit: int)
 def few_stamps(
     store: Store, buckets: Sequence[int], count: int, *, most_buckets: int, limit: int
 ) -> list[Stamps] | None:
-    """Step 2 over datagrams. Returns None if there are too many buckets, or one does not fit a message.
+    """Return the stamps of ``buckets`` for repair over UDP, or None if there are too many to send that way.
 
     The limits are checked first, so that a peer with little state cannot make this host list all its records.
     """

@@ -1,12 +1,12 @@
 """Chooses the hosts to which updates are forwarded, using Rapid's K rings (ATC'18, section 4.1).
 
 Every host derives the rings from the membership, so they are never transmitted. Each ring orders the hosts by
-hash(ring, host id), and a host's neighbours are its successor and predecessor on each ring. If two hosts'
-views of the membership differ slightly, only a few edges differ. Each message also goes to RANDOM_NEIGHBOURS
-random hosts to cover those.
+hash(ring, host id), and a host's neighbours are its successor and predecessor on each ring. Hosts that
+disagree slightly about the membership disagree about only a few neighbours. Each message also goes to
+RANDOM_NEIGHBOURS random hosts to cover such gaps.
 
-An update is flooded once along every edge. A transmit budget like memberlist's loses some updates (one in
-fifty at 90 hosts), which then have to wait for a full sync.
+Every host forwards a new update once to all its neighbours. Sending it to a limited number of random hosts,
+as memberlist does, loses some updates (one in fifty at 90 hosts), which then have to wait for a full sync.
 """
 
 import bisect

@@ -1,13 +1,13 @@
-"""The boot copy: a second copy of the state, the identity and the live keyring, in run_dir/state/HOST_ID.
+"""The boot copy: a second copy of the state, the identity and the keyring, in run_dir/state/HOST_ID.
 
 The copy lasts until the next reboot, and therefore as long as the containers that the state describes.
 Nothing is lost if the files on disk are damaged, deleted or replaced by older ones while those containers
 run.
 
 Each record is written to disk first. The disk may therefore be one record ahead of the copy, and is behind
-only if it has lost data. Older versions of meshd write no copy. After one of them has run, the disk records a
-later start than the copy and takes precedence. A copy that cannot be written is removed, because a stale copy
-would be worse than none.
+only if it has lost data. Older versions of meshd write no copy. If one has run since the copy was made, the
+disk shows a later daemon start than the copy, and the disk wins. A copy that cannot be written is removed,
+because a stale copy would be worse than none.
 """
 
 import contextlib
@@ -67,15 +67,15 @@ class BootCopy:
     def nearly_equals(self, state_dir: Path) -> bool:
         """Return whether the journal and the snapshot each differ from the copy by at most one byte.
 
-        If so, an unknown format number in ``state_dir`` is only damage. A later version of meshd would have
-        changed more than one byte, by recording its start.
+        If so, an unknown format number in ``state_dir`` is a corrupted byte and not a newer format. A later
+        version of meshd would have changed more than one byte, because every start appends to the journal.
         """
         with contextlib.suppress(StateError):
             return all(nearly_equal(files.read(state_dir / name) or b"", self.read(name)) for name in FILES)
         return False
 
     def is_of(self, state_dir: Path) -> bool:
-        """Return whether ``state_dir`` certainly holds this host's state. An empty copy proves nothing."""
+        """Return whether ``state_dir`` has all of the copy's records. False if the copy has none."""
         with contextlib.suppress(OSError, ValueError):
             return self._leads_to(state_dir) and bool(_whole(self.folder))
         return False
@@ -111,7 +111,7 @@ class BootCopy:
                 self._take(name, state_dir)
 
     def keep_ring(self, text: str) -> None:
-        """Store a new keyring, or delete the old one if that fails.
+        """Save a new keyring in the boot copy. If that fails, delete the copy's outdated keyring.
 
         This method may run concurrently with the others.
         """

@@ -26,7 +26,7 @@ class Founding(msgspec.Struct, frozen=True):
     # other than the cluster's first. "" if this host was not given it.
     secret: Hex32 = ""
     former: tuple[Hex32, ...] = ()  # earlier operator keys that have signed expulsions
-    # Where to present the new token, if `meshctl join` was run on a host that had already joined.
+    # The addresses to send a new join token to, if `meshctl join` was run again on this host.
     seeds: tuple[str, ...] = ()
 
     def cluster_secret(self, key: keys.RingKey) -> bytes:

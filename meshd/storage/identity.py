@@ -1,9 +1,9 @@
 """This host's identity: 128 random bits in state_dir/identity, bound to the machine that generated them.
 
-The id is not derived from machine-id or DMI, because copies of an image often share those (weave #2427,
-kubeadm #31). A hash of machine-id is stored beside the id, so that a cloned disk is detected and gets a new
-identity. The clone's state is moved aside, because the addresses that the original owns must not be allocated
-twice. Clones that keep the same machine-id are detected by hosts/duplicate_id.py.
+The id is not derived from machine-id or DMI, because copies of an image often share those. A hash of
+machine-id is stored beside the id, so that a cloned disk is detected and gets a new identity. The clone's
+state is moved aside, because the addresses that the original owns must not be allocated twice. Clones that
+keep the same machine-id are detected by hosts/duplicate_id.py.
 """
 
 import contextlib
@@ -72,8 +72,8 @@ def load(
     ``secret`` is stored at the first start and never changes afterwards. With ``copied``, the existing state
     is treated as another host's, even if it is bound to this machine.
 
-    Raises StateError if the identity is damaged, or if there is a journal but no identity. With a new id,
-    peers would see two hosts at this address: the old one and the new one.
+    Raises StateError if the identity is damaged, or if there is a journal but no identity. Creating a new id
+    in those cases would make peers see two hosts at this address.
     """
     path = state_dir / "identity"
     machine = hashlib.sha256(b"meshd/1 machine" + machine_id.encode()).hexdigest()[:32]
@@ -124,8 +124,8 @@ def restore(state_dir: Path, copy: BootCopy) -> str:
 def _is_damaged(path: Path, text: bytes, copy: BootCopy) -> bool:
     """Return whether an identity that differs from the boot copy's is damaged.
 
-    A file with one wrong digit still parses. Only the journal beside it shows that it is not another host's
-    identity. Raises StateError if the file has a later format.
+    A file with one wrong digit still parses, and looks like another host's identity. It counts as damaged if
+    the journal beside it matches the boot copy's. Raises StateError if the file has a later format.
     """
     try:
         _, machine = _parse(path, text)

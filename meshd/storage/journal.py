@@ -1,6 +1,6 @@
 """An append-only journal and a snapshot in state_dir, in the format that journalfiles.py describes.
 
-The file ``reserve`` holds disk space, so that releases can still be recorded when the disk is full.
+The file ``reserve`` holds disk space, so that deletions can still be recorded when the disk is full.
 ``journal.replaced`` is the most recent journal that was found damaged.
 """
 
@@ -147,10 +147,10 @@ class Journal:
         self.size = good
 
     def append(self, entries: Iterable[Entry]) -> None:
-        """Append the entries as one record, and flush it to disk with fdatasync.
+        """Append the entries as one atomic journal record, and flush it to disk with fdatasync.
 
-        Raises OSError. The partial record is then truncated, either at once or before the next write, because
-        a full disk may refuse the truncation too.
+        Raises OSError if the write fails. Any partly written bytes are then truncated. If a full disk refuses
+        that too, the truncation is retried before the next write.
         """
         record = pack_record(pack_entries(entries))
         self._sync_rename()
@@ -194,7 +194,7 @@ class Journal:
             raise
         os.close(self._fd)
         self._fd, self.size, self._renamed = fd, len(JOURNAL_MAGIC), True
-        with contextlib.suppress(OSError):  # the compaction is done; ``append`` retries and reports this sync
+        with contextlib.suppress(OSError):  # if this fails, the next ``append`` retries it and raises
             self._sync_rename()
         if self._copy is not None:
             self._copy.compacted(self.directory)
@@ -206,7 +206,7 @@ class Journal:
             self._renamed = False
 
     def keep_reserve(self) -> None:
-        """Reserve RESERVE_BYTES for recording releases. Raises OSError if the disk is full or unwritable."""
+        """Reserve disk space for recording deletions. Raises OSError if the disk is full or unwritable."""
         fd = os.open(self._reserve, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         try:
             os.posix_fallocate(fd, 0, RESERVE_BYTES)

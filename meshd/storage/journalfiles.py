@@ -172,7 +172,8 @@ def _next_record(data: bytes, offset: int) -> int:
 def _check_magic(magic: bytes, ours: bytes, *, any_record: bool = False) -> None:
     """Raise if a file does not start with our magic, whose last byte is the format version.
 
-    With ``any_record``, the file contains a valid record, so an unrecognised magic is only damage.
+    ``any_record`` says that the file contains a valid record. An unrecognised magic then counts as damage to
+    those bytes, and does not raise.
     """
     if magic[:-1] == ours[:-1] and magic != ours and magic[-1:].isdigit():
         raise LaterFormatError("written in a format that this version cannot read")

@@ -1,4 +1,4 @@
-"""Restores the identity and the live keyring from the boot copy at start-up, if necessary.
+"""Restores the identity and the keyring in state_dir from the boot copy at start-up, if necessary.
 
 This module also decides whether an empty state_dir is filled from the copy. Once the identity is back,
 journal.py restores the journal and the snapshot.
@@ -26,7 +26,7 @@ def restore(state_dir: Path, copy: BootCopy, seed: Path, boot_id: str) -> str:
         return _restore_ring(state_dir, copy, seed) or of_identity
     if not (_serves_containers(copy, boot_id) and _same_cluster(copy, seed)):
         return ""
-    for name in ("keyring", "identity"):  # identity last: it makes state_dir count as non-empty
+    for name in ("keyring", "identity"):  # identity last, so that the restore is repeated after a crash
         if kept := copy.read(name):
             files.put_back(state_dir / name, kept)
     return EMPTY
@@ -47,9 +47,9 @@ def _serves_containers(copy: BootCopy, boot_id: str) -> bool:
 
 
 def _same_cluster(copy: BootCopy, seed: Path) -> bool:
-    """Return whether the operator's keyring belongs to the same cluster as the copy.
+    """Return whether the operator's keyring file ``seed`` belongs to the same cluster as the boot copy.
 
-    It does if it yields the same cluster secret, or if its primary key is in the copy's live keyring. Raises
+    It does if it yields the same cluster secret, or if its primary key is in the copy's keyring. Raises
     ConfigError.
     """
     who, live = identity.kept_in(copy), _ring(copy.read("keyring"))
@@ -60,11 +60,11 @@ def _same_cluster(copy: BootCopy, seed: Path) -> bool:
 
 
 def _restore_ring(state_dir: Path, copy: BootCopy, seed: Path) -> str:
-    """Restore the live keyring from the copy, provided that the identities match.
+    """Restore the keyring in state_dir from the boot copy, if both hold the same identity.
 
-    A valid keyring with different keys is kept unless the journal beside it is outdated, because an operator
-    or another version of meshd may have written it. An operator may also delete the keyring on purpose, to
-    seed another cluster's key.
+    A valid keyring with different keys may have been written on purpose, so it is replaced only if the
+    journal has lost data too. A missing keyring is not restored if the operator's keyring file ``seed`` is
+    for another cluster, because the operator is then moving this host there.
     """
     path, kept = state_dir / "keyring", copy.read("keyring")
     text = files.read(path)

@@ -30,7 +30,7 @@ PAUSE_S = 1.0  # if a deadline is missed by more than this, the host assumes tha
 
 
 class Swim:
-    """One host's view of who is alive, for one boot (one session)."""
+    """One host's view of which hosts are alive, for one run of its daemon."""
 
     def __init__(
         self,
@@ -103,13 +103,13 @@ class Swim:
             self._answer(self._own.heard(item, now), item.version.incarnation, facts=item.body)
 
     def readmit(self, item: Item, now: float) -> None:
-        """Process the MEMBER record of a readmitted host, even if it is marked locally as having left."""
+        """Process the MEMBER record of a host that was shut out, overriding its local state of "left"."""
         if (member := self.members.get(item.id)) is not None and member.state is State.LEFT:
             member.version = member.version._replace(incarnation=-1)
         self.observe(item, now)
 
     def raise_incarnation(self, at_least: int, now: float) -> None:
-        """Raise this host's incarnation above one that a peer has for it, if the peer's is higher."""
+        """Raise this host's incarnation above ``at_least``, which a peer has on record, if that is higher."""
         self._woke(now)
         self._answer(self._own.known_at(at_least, now), at_least)
 
@@ -196,7 +196,7 @@ class Swim:
         return drain(self._out.sends)
 
     def take_flood(self) -> list[Flood]:
-        """Drain the messages for the ring neighbours, each with the host from which it came, or None."""
+        """Drain the messages to gossip to all neighbours, each with the host that it came from, or None."""
         return drain(self._out.flood)
 
     def take_items(self) -> list[Item]:

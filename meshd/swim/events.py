@@ -6,7 +6,7 @@ from meshd.model import HostId, MemberFacts, SessionId
 
 
 class StateChanged(msgspec.Struct, frozen=True):
-    """The fields of the three events below."""
+    """The fields that MemberAlive, MemberFailed and MemberLeft share."""
 
     id: HostId
     facts: MemberFacts

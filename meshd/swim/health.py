@@ -1,6 +1,7 @@
 """How much this host trusts its own observations (Lifeguard IV-A, "local health multiplier").
 
-A score of 0 is healthy. Each point lengthens probe periods, timeouts and new suspicions by their base value.
+A score of 0 is healthy. Probe periods, timeouts and the duration of new suspicions are multiplied by the
+score plus 1.
 """
 
 HEALTH_MAX = 8  # the worst score (S in Lifeguard); probe periods and timeouts are multiplied by score + 1
@@ -29,7 +30,7 @@ class Health:
 def failed_probe(helpers: int, nacks: int) -> int:
     """Return the health penalty for a probe that got no ack.
 
-    Each helper that did not reply at all costs one point, because that suggests a fault in this host's
-    network and not in the target. A helper's NACK shows that this host's network works.
+    A helper is a host that was asked to ping the target. Each helper that did not reply at all costs one
+    point, because that suggests a fault in this host's network. A NACK shows that this host's network works.
     """
     return helpers - nacks if helpers else NO_HELPERS

@@ -1,12 +1,12 @@
 """The member table, and the rule that decides between conflicting claims about a member.
 
-Of two recorded claims, the higher version wins, as in the store. Versions are compared by incarnation,
-regardless of the claimed state; then by state, with left above failed above alive; and then by session. So
-the sequence Dead@1, Dead@10, Alive@2 leaves a member dead, whereas memberlist resurrects it. And a delayed
-Dead claim for an old incarnation cannot override a restarted host.
+A claim is a MEMBER record, and the higher version wins, as in the store. Versions are compared by
+incarnation; then by state, with left above failed above alive; and then by session. So "alive at incarnation
+2" cannot revive a member that failed at 10, as it can in memberlist. And a delayed claim of failure at an old
+incarnation cannot override a restarted host.
 
-Suspicions are local to this host and are never recorded. Another alive claim with the same incarnation does
-not end a suspicion (SWIM 4.2).
+Suspicions are kept in memory and are not records. Only a higher incarnation refutes a suspicion: an alive
+claim with the same one does not (SWIM 4.2).
 """
 
 import enum
@@ -40,7 +40,7 @@ VIEW_CODE: Mapping[State, int] = {State.ALIVE: 1, State.SUSPECT: 2, State.FAILED
 """The wire values of ``View.state``. 0 means that the sender does not know the host."""
 
 VIEW_ACCUSES = 2
-"""``View.state`` from this value on is an accusation."""
+"""A ``View.state`` of at least this value says that the receiver is suspect, failed or left."""
 
 PARTICIPATES = frozenset({State.ALIVE, State.SUSPECT})
 
@@ -60,7 +60,7 @@ class Member(msgspec.Struct, eq=False):
 
     @property
     def incarnation(self) -> int:
-        """The incarnation of the winning claim."""
+        """The incarnation in the member's newest membership record."""
         return self.version.incarnation
 
     @property
@@ -92,7 +92,7 @@ class Member(msgspec.Struct, eq=False):
 
 
 def obeyed(item: Item) -> bool:
-    """Return whether a MEMBER record is plausible. Others must not be stored: they could not be refuted."""
+    """Return whether a MEMBER record is plausible. Never store one that is not: it may be irrefutable."""
     return (
         item.kind == Kind.MEMBER
         and item.version.incarnation <= INCARNATION_MAX
@@ -115,7 +115,7 @@ class Roster:
         self.addresses: dict[HostId, Address] = {}
 
     def apply(self, item: Item) -> tuple[Member, State | None, MemberFacts | None] | None:
-        """Apply a claim. Returns the member with its previous state and facts, or None if the claim loses."""
+        """Apply a MEMBER record. Returns the member and its previous state and facts, or None if stale."""
         facts, version = item.body, item.version
         if not isinstance(facts, MemberFacts):
             return None

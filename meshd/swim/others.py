@@ -47,7 +47,7 @@ class Others:
                 self.take(verdict, now)
 
     def take(self, item: Item, now: float, *, quiet: bool = False) -> None:
-        """Apply a claim about another host if it wins, and emit events for the changes."""
+        """Apply a MEMBER record about another host if it is newer, and emit events for the changes."""
         applied = self._roster.apply(item)
         if applied is None:
             return
@@ -96,7 +96,7 @@ class Others:
         self._suspicions.changed()
         claim = Suspect(member.id, member.incarnation, accuser, member.facts)
         self._out.flood.append((claim, source))
-        # Also notify the accused directly, so that it can refute even if no ring path reaches it.
+        # Also notify the accused directly, so that it can refute even if the gossip does not reach it.
         if accuser == self._roster.me:
             self._out.sends.append((member.id, claim))
 

@@ -10,7 +10,7 @@ from meshd.swim.events import SwimEvent
 
 T = TypeVar("T")
 Flood = tuple[Suspect | Restarting, HostId | None]
-"""A message for the ring neighbours, and the neighbour from which it came, if any."""
+"""A message to gossip to all neighbours, and the neighbour from which it came, if any."""
 
 
 class Outbox(msgspec.Struct):

@@ -1,9 +1,9 @@
-"""This host's claim about itself, and its responses to other hosts' claims about it.
+"""This host's own membership record (its claim), and its responses to other hosts' claims about it.
 
 A claim that would override this host's own is refuted with a higher incarnation (SWIM 4.2). Two processes
-with the same identity would refute each other forever. So such a clone (or twin) is detected, and refuted at
-most once per CLONE_REFUTE_S. A host that has just changed its address is assumed to be the copy, and yields
-if the other process answers.
+with the same identity (clones) would refute each other forever, so a host refutes a clone at most once per
+CLONE_REFUTE_S. The process whose address has just changed is assumed to be the copy, and gives up the
+identity if the other one is running.
 """
 
 import enum
@@ -17,27 +17,26 @@ from meshd.model import HostId, Item, Kind, MemberFacts, Rank, SessionId, Versio
 # The minimum interval between refutations of a clone (another process with this host's identity). Without it,
 # the two would refute each other at line rate.
 CLONE_REFUTE_S = 1.0
-# After raising its incarnation this often above values that it never announced, a host suspects a clone and
-# slows down. Records from its own earlier run (after a rollback of clock and disk) cause only one or two
-# raises, whereas a clone keeps answering.
+# A host that has to refute this many incarnations higher than its own suspects a clone, and rate-limits its
+# refutations. Leftovers of its own earlier run (after a rollback of clock and disk) need only one or two.
 CLONE_OUTBIDS = 3
 
 NEWCOMER_S = 60.0
 """For this long after changing its address, a host that finds a clone of itself gives up the identity.
 
-A clone is normally noticed within seconds. If it is noticed later, the two were separated and each has its
-own state by then, so the operator has to choose.
+A clone is normally noticed within seconds. If it is noticed later, the two could not reach each other and
+each has its own state by then, so the operator has to choose which one stays.
 """
 
 LEAP, ANSWERS_WITHIN = 1_000_000, 16
-"""To test for a clone, a host that has just moved raises its incarnation LEAP above the rival record's.
+"""How a host whose address has just changed tests whether a higher claim to its identity is from a clone.
 
-A running clone then answers with an incarnation at most ANSWERS_WITHIN higher. Leftover claims from an
-earlier run, which the disk does not know about, are never that high.
+It raises its incarnation by LEAP above the claim's. A running clone refutes that with an incarnation at most
+ANSWERS_WITHIN higher still. Leftover claims from this host's own earlier runs are never that high.
 """
 
 CLONE_QUIET_S = 60.0
-"""A clone that is silent for this long is gone. A running one makes a claim every second or two."""
+"""A clone that is silent for this long counts as stopped. A running one is heard every second or two."""
 
 
 class Answer(enum.Enum):
@@ -46,7 +45,7 @@ class Answer(enum.Enum):
     STALE = enum.auto()  # ignored: it is older than this host's record, or refutations are rate-limited
     WILD = enum.auto()  # ignored: its incarnation is too high to refute
     OUTBID = enum.auto()  # answered with a higher incarnation
-    REFUTED = enum.auto()  # like OUTBID, but the claim was an accusation
+    REFUTED = enum.auto()  # answered with a higher incarnation; it said this host is suspect, failed or left
     CLONED = enum.auto()  # the first claim from another process with this identity
     YIELDED = enum.auto()  # the claim is from a running clone that had this identity first
 
@@ -105,8 +104,8 @@ class OwnClaim:
             return Answer.OUTBID
         if rank == Rank.ALIVE:
             if session in self._past:
-                # Accept one record from an earlier session as a leftover. A second one means that a clone is
-                # running.
+                # The first record from one of this host's earlier sessions may be a leftover. A second one
+                # means that a clone is running.
                 self._past.discard(session)
             else:
                 first, self._cloned = now - self.clone_heard_at > CLONE_QUIET_S, True
@@ -154,10 +153,11 @@ class OwnClaim:
         self.move(msgspec.structs.replace(self._facts, session=session), now)
 
     def _outbid(self, incarnation: int, now: float, *, at_once: bool = False) -> bool:
-        """Raise the incarnation above ``incarnation``. Returns False if the rate limit for clones applies.
+        """Raise the incarnation above ``incarnation``. Returns False if CLONE_REFUTE_S forbids that for now.
 
-        Peers' views do not include a session, so they cannot reveal a clone. After CLONE_OUTBIDS attempts
-        this host slows down, so that the other process's own claim, which does include one, can arrive.
+        A clone is recognised by the session in its MEMBER record, but pings and acks report only its
+        incarnation. If this host always outbid those reports at once, that record would arrive outdated and
+        be ignored. So the rate limit also applies after CLONE_OUTBIDS raises.
         """
         self._outbids += incarnation > self.incarnation
         if self._cloned or self._outbids >= CLONE_OUTBIDS:

@@ -134,11 +134,11 @@ class Prober:
         return failed
 
     def take_pings(self) -> list[tuple[HostId, int]]:
-        """Drain (target, nonce) of pings to send; the core adds digest and view."""
+        """Drain the (target, nonce) pairs of the pings to send. swim/core.py builds the messages."""
         return drain(self._pings)
 
     def wake(self, now: float) -> None:
-        """Start or stop the clock, after a change of the roster."""
+        """Start probing if the membership now has a host to probe, or stop if it has none."""
         if not self._roster.peers():
             self._round = self._retry = None
             self._clock.stop()
@@ -193,7 +193,7 @@ class Prober:
         if probe.direct or probe.excused or target.restarting(now):
             return None
         if target.incarnation != probe.incarnation or target.state not in PARTICIPATES:
-            return None  # a newer claim arrived in the meantime, or it was declared failed
+            return None  # the target has a new incarnation, or has failed or left, since the probe began
         if probe.streamed:
             if not target.degraded:
                 target.unanswered_since = now

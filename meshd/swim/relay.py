@@ -8,7 +8,7 @@ from meshd.config import PROBE_PERIOD_S
 from meshd.messages import Message, Nack
 from meshd.model import HostId
 
-NACK_AFTER_S = 0.2  # the NACK must arrive before the requester's period ends
+NACK_AFTER_S = 0.2  # how long a helper waits for the target; the NACK must arrive within the probe period
 RELAYS_MAX = 1024  # limit on concurrent indirect probes; enough for 3 per period from each of 300 hosts
 
 
@@ -47,7 +47,7 @@ class Relays:
         return relay
 
     def tick(self, now: float) -> list[tuple[HostId, Message]]:
-        """Return the NACKs that are due. An ack is still relayed for a period after a NACK."""
+        """Return the NACKs that are due. A late ack is still relayed for one probe period after the NACK."""
         if now < self._first:
             return []
         sends: list[tuple[HostId, Message]] = []
@@ -63,7 +63,7 @@ class Relays:
         return sends
 
     def clear(self) -> None:
-        """Forget all PingReqs: this host was not running when they were due."""
+        """Forget all PingReqs, because this host was paused and has missed their deadlines."""
         self._by_nonce.clear()
         self._reckon()
 

@@ -1,8 +1,9 @@
-"""Decides which host probes which in each period, from a ring order and an offset that all hosts share.
+"""Decides which host probes which in each period.
 
-If views and clocks agree, each period's probes form a permutation, so every member is probed exactly once. By
-comparison, probing in random order (SWIM 4.3, memberlist) leaves a dead host unprobed for 4.7 s (p99, N =
-1,000). If clocks differ, the choice is as good as a random one. Each host starts its periods at its own
+All hosts sort the members into the same ring. In each period, every host probes the member that is the same
+distance ahead of it. So if the hosts agree on the membership and the time, every member is probed exactly
+once per period. Probing in random order (SWIM 4.3, memberlist) leaves a dead host unprobed for 4.7 s (p99,
+1,000 hosts). If clocks differ, the choice is as good as a random one. Each host starts its periods at its own
 phase, so that hosts do not all wake in the same millisecond.
 """
 

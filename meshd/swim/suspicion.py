@@ -1,7 +1,7 @@
 """How long a member stays suspect before it is declared failed (Lifeguard IV-B, "LHA-Suspicion").
 
-Independent accusers shorten the time, from SUSPICION_MAX_S with one accuser to SUSPICION_MIN_S with k more. A
-host with a poor health score (health.py) waits longer.
+A suspicion lasts SUSPICION_MAX_S if only one host accuses the member. Each further accuser shortens it, down
+to SUSPICION_MIN_S after k confirmations. A host with a poor health score (health.py) waits longer.
 """
 
 import math
@@ -40,13 +40,13 @@ class Suspicion(msgspec.Struct, eq=False):
 
     incarnation: int
     since: float  # monotonic seconds; moved later when this host is paused
-    # The factor by which the timeout is stretched: the local health score + 1 when the suspicion began. It
-    # stays fixed, because failing probes of a dead host would otherwise delay its detection.
+    # The factor for the timeout: this host's health score + 1 when the suspicion began. It stays fixed,
+    # because failed probes of a dead host can worsen the score, which would delay declaring that host failed.
     scale: int
     accusers: set[HostId] = set()
 
     def accuse(self, accuser: HostId, k: int) -> bool:
-        """Add an accuser. Returns True if it is new and worth forwarding: the first, or one of ``k`` more."""
+        """Add an accuser. Returns True if it is new and among the first ``k`` + 1, so worth gossiping."""
         if accuser in self.accusers:
             return False
         self.accusers.add(accuser)

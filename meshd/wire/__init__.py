@@ -1,1 +1,1 @@
-"""Converts messages to and from encrypted datagrams and stream records. No I/O."""
+"""Converts messages to and from encrypted datagrams and TCP streams. No I/O."""

@@ -71,7 +71,7 @@ def encode_news(items: Sequence[bytes]) -> bytes:
 
 
 def join(parts: Sequence[bytes]) -> bytes:
-    """Combine at most ARRAY_MAX encoded messages into a datagram's plaintext or a stream's blob."""
+    """Combine at most ARRAY_MAX encoded messages into one plaintext, for a datagram or a stream."""
     return array(parts)
 
 
@@ -87,17 +87,19 @@ def encode_probe(nonce: int, size: int) -> bytes:
 
 
 PROBE_PADDING_MIN_BYTES = 256
-"""The least padding in a probe. From here to 65,535 bytes msgpack's header is 3 bytes, so sizes are exact."""
+"""The least padding in an MTU probe. From 256 to 65,535 bytes, msgpack's length header is always 3 bytes, so
+the padding for an exact probe size is easy to compute.
+"""
 
 
 def is_probe(messages: Sequence[Message]) -> bool:
-    """Return whether these messages may be in a datagram above DATAGRAM_MAX_BYTES."""
+    """Return whether these messages are an MTU probe, which alone may exceed DATAGRAM_MAX_BYTES."""
     return len(messages) == 1 and isinstance(messages[0], MtuProbe)
 
 
 # --- decoding -----------------------------------------------------------------------------------------------
 def decode_messages(data: bytes) -> list[Message]:
-    """Decode a datagram's plaintext or a stream's blob. Raises WireError if any part is invalid."""
+    """Decode a plaintext from a datagram or a stream. Raises WireError if any part is invalid."""
     raw = unpack(data)
     if type(raw) is not tuple:
         raise WireError("not-messages")

@@ -3,8 +3,8 @@
     header 24 | sealed (id 16 | session 16 | challenge 16 | 16 more) | tag 16
     "16 more": the initiator sends the host id that it expects, or zeros; the responder echoes the challenge
 
-The keys depend on both challenges, so replaying a greeting gains nothing. stream.py handles the records that
-follow.
+The keys depend on both challenges, so replaying a greeting gains nothing. stream.py handles the encrypted
+frames that follow.
 """
 
 from collections.abc import Callable
@@ -63,8 +63,8 @@ class Handshake:
     def read(self, greeting: bytes) -> HandshakeResult:
         """Verify the other end's greeting of GREETING_BYTES. Raises WireError.
 
-        An initiator can trust the result. For a responder it may be a replay, until a record verifies under
-        the agreed key.
+        An initiator can trust the result. A responder cannot until the first frame decrypts with the agreed
+        key, because the initiator's greeting may be a replay.
         """
         if greeting[0] != VERSION:
             raise WireError("version")

@@ -48,8 +48,8 @@ class Type(enum.IntEnum):
 def source_tags(session: SessionId) -> bytes:
     """Return a session's source tag and session tag, 4 bytes each.
 
-    The source tag is also the destination tag of datagrams to that host, so a receiver that cannot decrypt a
-    datagram can still answer its sender (WHO).
+    Datagrams to that session carry its source tag as their destination tag. So a receiver that cannot decrypt
+    a datagram can still address a WHO ("unknown session") reply to the sender.
     """
     tags = hashlib.sha256(b"meshd/1 tags" + session).digest()[:8]
     if tags[:TAG_SIZE] == NOBODY:  # 0 is reserved for an unknown receiver

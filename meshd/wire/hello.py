@@ -37,7 +37,7 @@ class Hello(NamedTuple):
 
 
 class HelloAck(NamedTuple):
-    """The answer to a HELLO. ``known`` is the incarnation on record for the HELLO's sender, or 0."""
+    """The answer to a HELLO. ``known`` is the incarnation that the responder has for the requester, or 0."""
 
     host: HostId
     session: SessionId

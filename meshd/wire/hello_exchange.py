@@ -1,9 +1,9 @@
 """The exchange of HELLO, HELLO_ACK and WHO, by which two hosts learn each other's session.
 
-hello.py has the layouts. A HELLO may be a replay, but a HELLO_ACK cannot be, because it echoes a fresh
-challenge. All three are encrypted with random nonces under a key of the sender's session (keys.py,
-hello_key). An answer uses the request's ring key rather than the primary one, because a host that was off
-during a rotation has no other.
+A WHO says that a datagram came from an unknown session, and asks for a HELLO. A HELLO may be a replay, but a
+HELLO_ACK cannot be, because it echoes a fresh challenge. All three are encrypted with random nonces under a
+key of the sender's session (keys.py, hello_key). An answer uses the same ring key as the request, because a
+requester that was off during a rotation lacks the new one. hello.py has the layouts.
 """
 
 from collections import OrderedDict
@@ -60,7 +60,7 @@ class HelloExchange:
         self._session_tag = source[TAG_SIZE:]
         self._binding = host + session
         self._questions: OrderedDict[bytes, float] = OrderedDict()  # unanswered challenge -> time sent
-        self._unread = Window()  # counters of our datagrams that a WHO has named; detects replayed WHOs
+        self._unread = Window()  # counters of our datagrams that peers answered with WHO, to detect replays
         self._whos = TokenBucket(WHO_PER_S)
         self._hellos = TokenBucket(HELLO_PER_S)
         # HELLO_ACKs and WHOs have their own rate limit, so that a flood of HELLOs does not block them.
@@ -90,7 +90,7 @@ class HelloExchange:
 
     # --- receiving --------------------------------------------------------------------------------------
     def open(self, ring: Keyring, datagram: bytes, source: Address, now: float, sealed: int) -> Opened:
-        """Verify a non-DATA datagram that has at least a header and a tag. Raises WireError.
+        """Verify a HELLO, HELLO_ACK or WHO, whose minimum length the caller has checked. Raises WireError.
 
         ``sealed`` is the number of DATA datagrams that this session has sent.
         """
@@ -118,9 +118,9 @@ class HelloExchange:
         if self._sessions.is_retired(source_tags(hello.session)):
             raise WireError("retired-session")
         known = self._known_incarnation(hello.host)
-        # Answer a HELLO with an old incarnation, so that a host whose clock went back can raise it and try
-        # again. But do not accept that session's datagrams: a replayed HELLO plus a delayed datagram would
-        # replace the live session.
+        # A HELLO with an old incarnation is answered, so that a sender whose clock went back can raise its
+        # incarnation and retry. But its session is not accepted: otherwise a replayed HELLO, followed by a
+        # delayed datagram, would replace the sender's current session.
         if hello.incarnation >= known:
             self._sessions.consider(hello.host, hello.session)
         return Greeting(hello.host, hello.session, hello.incarnation, self._ack(key, hello, known))

@@ -43,7 +43,7 @@ class Answer(enum.IntEnum):
     NOT_ADMITTED = 6
     FORGOTTEN = 7
     EXPELLED = 8
-    # Like FORGOTTEN, but the answering host may have missed an expulsion (node/dismissal.py).
+    # The requester was forgotten, but an expelled host may have forged that (node/dismissal.py).
     FORGOTTEN_UNCONFIRMED = 9
 
 
@@ -56,7 +56,7 @@ class Question(NamedTuple):
 
 
 class VersionedKey(NamedTuple):
-    """A ring key with its version. ``expelled`` and ``signature`` are as in RingKeyFacts."""
+    """A ring key with its version. ``expelled`` and ``signature`` prove the version's expulsion count."""
 
     version: Version
     key: RingKey
@@ -81,7 +81,7 @@ def asker_of(datagram: bytes) -> HostId:
 
 
 def open_question(key: bytes, datagram: bytes) -> Question:
-    """Verify a key request that has passed ``asker_of``. Raises WireError."""
+    """Verify and decrypt a key request. Call ``asker_of`` first, to check its length. Raises WireError."""
     text, *version, public = _QUESTION.unpack_from(_open(key, datagram))
     return Question(text, Version(*version), public)
 

@@ -128,10 +128,11 @@ def data_key(key: RingKey, session: SessionId, sender: HostId) -> bytes:
 
 
 def hello_key(key: RingKey, source_tag: bytes) -> bytes:
-    """Derive the key for one session's greetings, whose header identifies the sender only by ``source_tag``.
+    """Derive the key for one session's HELLOs, HELLO_ACKs and WHOs from the source tag in their header.
 
-    Random nonces are safe for 2**32 uses of a key (NIST SP 800-38D, 8.3). Outsiders can make a host send
-    WHOs, so a key shared by all hosts could reach that limit within days.
+    Each session has its own key, because random nonces are safe for only 2**32 uses of a key (NIST SP
+    800-38D, 8.3). Outsiders can provoke WHOs, so a key shared by all hosts could reach that limit within
+    days.
     """
     return derive(key.secret, None, b"meshd/1 hello", (source_tag,))
 

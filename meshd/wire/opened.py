@@ -6,7 +6,7 @@ from meshd.model import Address, HostId, SessionId
 
 
 class Data(msgspec.Struct, frozen=True, gc=False):
-    """A payload from ``host``'s current session. ``first``: this datagram made that session current."""
+    """A payload from ``host``'s current session. ``first`` is set if this datagram verified that session."""
 
     host: HostId
     plaintext: bytes
@@ -37,7 +37,7 @@ class Greeted(msgspec.Struct, frozen=True):
 
 
 class Who(msgspec.Struct, frozen=True):
-    """The host at ``source`` does not know our session and needs a HELLO. Reported once per datagram."""
+    """The host at ``source`` could not read a datagram because it lacks our session, and needs a HELLO."""
 
     source: Address
 

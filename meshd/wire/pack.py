@@ -70,8 +70,8 @@ def _no_ext(code: int, data: bytes) -> Any:
 def _check_depth(value: Any) -> None:
     """Reject values nested deeper than MESSAGE_DEPTH.
 
-    msgpack itself allows 1,024 levels and does not recurse. With a tuple of ARRAY_MAX at each level that is
-    at most 8 MB, which is freed on rejection.
+    Checking after decoding is safe: msgpack stops at 1,024 levels and does not recurse. Even with ARRAY_MAX
+    elements at each level, it allocates at most 8 MB, which is freed on rejection.
     """
     level: list[Any] = [value]
     for _ in range(MESSAGE_DEPTH + 1):

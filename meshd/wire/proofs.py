@@ -1,10 +1,10 @@
-"""Signs and verifies the records that carry authority (model.SIGNED).
+"""Signs and verifies the records that need a host's signature (model.SIGNED).
 
     proof = signer's public key 32 | stamp 0 or 8 | Ed25519 signature 64
 
-A proof without a stamp is *first-hand*: the signer made the decision. A proof with one is *second-hand*: the
-signer acted on another host's word, and the stamp says which rolls it knew. A proof verifies without any
-other record. node/authority.py decides whether its signer counts.
+A proof has no stamp if the signer made the change itself. It has one if the signer vouches for another host,
+for example by signing a record that arrived unsigned. The stamp is a hash of the rolls that the signer knew.
+A proof verifies without any other record. node/authority.py decides whether its signer is trusted.
 """
 
 from typing import Any, NamedTuple
@@ -27,7 +27,7 @@ class Author(NamedTuple):
     """The signer and stamp of a valid proof."""
 
     signer: bytes
-    stamp: bytes  # which rolls the signer knew, if it signed on another host's word; otherwise b""
+    stamp: bytes  # hash of the rolls that the signer knew, if it vouched for another host; otherwise b""
 
 
 class Signer:
@@ -57,8 +57,8 @@ def author(item: Item) -> Author | None:
 def content(item: Item) -> bytes:
     """Encode a record without its proof, identically in all versions.
 
-    Empty fields at the end of the body are omitted, since a later version adds them when it reads the record.
-    Their defaults must therefore be empty too.
+    Empty fields at the end of the body are omitted. Otherwise a later version, which fills in its new fields
+    when it reads the record, would encode it differently. New fields must therefore have empty defaults.
     """
     fields = item_fields(_with_proof(item, b""))
     body = fields[-1]

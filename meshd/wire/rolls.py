@@ -56,8 +56,8 @@ def make(
 ) -> Roll | None:
     """Build an unsigned roll, or return None if it would not fit in a record.
 
-    If space is short, tombstones are left out, because losing one only brings back an unused network or
-    name. Vital tombstones are kept longest: losing that of a policy rule, for example, can revive the rule.
+    If space is short, tombstones are left out. At worst, that brings back a deleted network or name. Kinds
+    with ``vital_tombstones`` are left out last, because reviving a deleted policy rule is a security risk.
     """
     replaced = b"".join(sorted(after))
     entries = b"".join(

@@ -43,8 +43,8 @@ _PROBE_MAX_BYTES = MTU_PROBE_MAX_BYTES - _SMALLEST
 class Sealer:
     """Encrypts and decrypts datagrams for one host, in one session at a time.
 
-    ``session`` is 16 random bytes chosen at this start. ``known_incarnation(host)`` returns the incarnation
-    on record, or 0. Greetings from an earlier incarnation prove nothing.
+    ``session`` is 16 random bytes chosen at this start. ``known_incarnation(host)`` returns the host's latest
+    known incarnation, or 0. A handshake with a lower incarnation does not establish a session.
     """
 
     def __init__(
@@ -88,7 +88,7 @@ class Sealer:
         self.keyring = self._keyring
 
     def learn(self, host: HostId, session: SessionId) -> bool:
-        """Make ``session`` the current one of ``host``, as proved by its own record or by a stream.
+        """Make ``session`` the current one of ``host``, after its member record or a TCP handshake named it.
 
         The previous session is never accepted again. Returns whether ``session`` is now current.
         """

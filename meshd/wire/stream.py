@@ -1,13 +1,13 @@
 """An encrypted stream between two hosts. No I/O.
 
 It carries blobs, each a msgpack array of messages (wire/codec.py). After the handshake (wire/handshake.py),
-each direction is a sequence of records:
+each direction is a sequence of frames, which the code calls records, as TLS does:
 
     length 4 | sealed (flag 1 | part of a blob) | tag 16         the length is that of what follows it
 
-Nonces count from 0 under a key for this stream and direction, so a lost, reordered or repeated record fails
-to verify. A stream that closes without an end record was truncated. At most one greeting is buffered before
-it verifies, and at most one incomplete record after that.
+Nonces count from 0 under a key for this stream and direction, so a lost, reordered or repeated frame fails to
+verify. A stream that closes without an end frame was truncated. The receiver buffers at most one greeting
+during the handshake, and at most one incomplete frame afterwards.
 """
 
 from collections.abc import Callable
@@ -29,13 +29,13 @@ _PART_BYTES = STREAM_RECORD_BYTES - _FLAG_BYTES
 _SMALLEST = _FLAG_BYTES + TAG_BYTES
 _LARGEST = STREAM_RECORD_BYTES + TAG_BYTES
 
-_MORE: Final = 0  # the blob continues in the next record
+_MORE: Final = 0  # the blob (an array of messages) continues in the next frame
 _LAST: Final = 1  # the blob ends here
 _END: Final = 2  # nothing follows from this side
 
 
 class _Direction:
-    """The cipher for one direction of a stream, and the record counter that serves as its nonce."""
+    """The cipher for one direction of a stream, and the frame counter that serves as its nonce."""
 
     __slots__ = ("_aead", "_count")
 
@@ -71,7 +71,7 @@ class Channel:
         self._in = bytearray()
         self._out = bytearray(first)
         self._blob = bytearray()  # parts of the blob that is coming in
-        self._waiting: list[bytes] = []  # records to be sent once ``established``
+        self._waiting: list[bytes] = []  # frames to be sent once ``established``
         self._peer: HostId | None = None
         self._sends: _Direction | None = None
         self._receives: _Direction | None = None
@@ -80,7 +80,7 @@ class Channel:
         self.established = False
         """Whether the other end has proved that it holds a ring key and is not replaying a handshake."""
         self.closed_cleanly = False
-        """Whether the other end has sent its end record. A connection that closes earlier was truncated."""
+        """Whether the other end has sent its end frame. A connection that closes earlier was truncated."""
 
     @classmethod
     def initiator(
@@ -165,8 +165,7 @@ class Channel:
             raise
 
     def _read_greeting(self) -> None:
-        # The other end may send records only after it has our answer to its greeting (or our first record),
-        # so any further bytes are an error.
+        # The other end must wait for our reply before it sends anything after its greeting.
         if len(self._in) > GREETING_BYTES:
             raise WireError("early-data")
         if len(self._in) < GREETING_BYTES:
@@ -206,7 +205,7 @@ class Channel:
         return blobs
 
     def _take(self, flag: int, part: bytes) -> bytes | None:
-        """Process one verified record, and return the blob that it completes, if any."""
+        """Process one decrypted frame, and return the blob that it completes, if any."""
         if self.closed_cleanly:
             raise WireError("record-order", "a record follows the end")
         if flag == _END and not part and not self._blob:
