@@ -124,10 +124,11 @@ def have_it_make(owner: Owner, bridge: str, card: str, mac: str) -> list[str]:
     ]
     if owner.program == NETPLAN:
         moved = "addresses, dhcp4, dhcp6, routes and nameservers"
+        key = bridge.replace(".", "\\.")  # netplan splits a key at every dot that is not escaped
         settings = (f"interfaces=[{card}]", f"macaddress={mac}")
         return [
             *lines,
-            " && ".join(shell.command("netplan", "set", f"bridges.{bridge}.{each}") for each in settings),
+            " && ".join(shell.command("netplan", "set", f"bridges.{key}.{each}") for each in settings),
             f"move {moved} of {card} below bridges: {bridge}: in /etc/netplan",
             "netplan try",
         ]

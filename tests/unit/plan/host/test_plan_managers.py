@@ -276,6 +276,15 @@ def run_recipe(lines, folder):
     return subprocess.check_output(["sh", "-ec", local], cwd=folder, text=True).splitlines()
 
 
+def test_a_dot_in_a_bridge_name_is_escaped_in_netplan_keys(tmp_path):
+    words = run_recipe(managers.have_it_make(Owner(NETPLAN), "br0.10", "eth0.10", MAC), tmp_path)
+    assert words == [
+        *("bridge", "rm", "br0.10"),
+        *("set", r"bridges.br0\.10.interfaces=[eth0.10]"),
+        *("set", rf"bridges.br0\.10.macaddress={MAC}", "try"),
+    ]
+
+
 def test_odd_names_reach_netplan_and_nmcli_as_single_arguments(tmp_path):
     words = run_recipe(managers.have_it_make(Owner(NETPLAN), ODD_BRIDGE, ODD_CARD, MAC), tmp_path)
     assert words == [
