@@ -133,7 +133,7 @@ class Kernel:
     @contextlib.contextmanager
     def counted(self) -> Iterator[None]:
         """Count while the body runs."""
-        before = netlink.Netlink._send, netlink.Netlink._receive
+        before = netlink.Netlink.send, netlink.Netlink._receive
 
         def timed(function):
             def call(*args):
@@ -145,11 +145,11 @@ class Kernel:
 
             return call
 
-        netlink.Netlink._send, netlink.Netlink._receive = map(timed, before)
+        netlink.Netlink.send, netlink.Netlink._receive = map(timed, before)
         try:
             yield
         finally:
-            netlink.Netlink._send, netlink.Netlink._receive = before
+            netlink.Netlink.send, netlink.Netlink._receive = before
 
 
 def network_of(kind: str) -> Network:
