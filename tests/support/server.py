@@ -19,9 +19,14 @@ from meshd.wire import keys
 from tests.support.machine import Machine
 
 RING = keys.Keyring((keys.RingKey(1, b"k" * 32),))
-PEER, PORT = b"p" * 16, 17946
+PEER = b"p" * 16
 HERE, THERE = (socket.inet_ntoa((127 << 24 | os.getpid() << 2 | last).to_bytes(4)) for last in (1, 2))
 """Addresses of loopback that no other run of the tests has."""
+
+
+def gossip_port():
+    """Return this process's port. The workers of one run share HERE, because they are forked after the import."""
+    return 10000 + os.getpid() % 20000
 
 
 class Server(Machine):
@@ -40,7 +45,7 @@ class Server(Machine):
         """Write the settings; ``more`` begins in [gossip]."""
         self.source.write_text(
             f'[host]\nname = "h"\nstate_dir = "{self.state_dir}"\nrun_dir = "{self.folder}/run"\n'
-            f'docker_plugin_socket = "{plugin}"\n[gossip]\nport = {PORT}\nkeyring = "{self.folder}/keyring"\n{more}'
+            f'docker_plugin_socket = "{plugin}"\n[gossip]\nport = {gossip_port()}\nkeyring = "{self.folder}/keyring"\n{more}'
         )
         self.settings = config.parse(self.source.read_text(), "f")
 
@@ -107,7 +112,7 @@ def server(tmp_path_factory, monkeypatch):
 
 
 def member(host):
-    return MemberFacts("h", Address(host, 0).packed, PORT, b"s" * 16)
+    return MemberFacts("h", Address(host, 0).packed, gossip_port(), b"s" * 16)
 
 
 async def passes(clock, seconds):

@@ -36,7 +36,7 @@ from meshd.storage import identity
 from meshd.wire import hostkeys, keys
 from meshd.wire.proofs import Signer
 from tests.support.machine import blue_with_web
-from tests.support.server import HERE, PEER, PORT, RING, THERE, Server, member, open_in, passes, server
+from tests.support.server import HERE, PEER, RING, THERE, Server, gossip_port, member, open_in, passes, server
 from tests.support.tunnels import WANT, FakeWireguard
 from tests.unit.steps import Steps
 
@@ -101,7 +101,7 @@ async def test_a_host_takes_both_ports_at_its_address_and_greets_seeds_of_that_f
     server.configure(f'bind = "card0"\nseeds = ["{THERE}:9", "[::1]:9"]')
     async with server.started() as cluster:
         sockets = server.place.udp, server.place.tcp
-        assert [sock.getsockname()[:2] for sock in sockets] == [(address, PORT)] * 2
+        assert [sock.getsockname()[:2] for sock in sockets] == [(address, gossip_port())] * 2
         wanted, mark = server.asked
         assert (wanted.bind, len(wanted.seeds), mark) == ("card0", 2, cluster.mark)
         assert cluster.part(Seeds).addresses == [(seed, 9)]
@@ -121,7 +121,7 @@ async def test_a_host_says_who_it_is_with_the_keys_of_its_identity_and_a_new_ses
         assert said == MemberFacts(
             "h",
             facts.vtep,
-            PORT,
+            gossip_port(),
             said.session,
             __version__,
             hostkeys.public_key(who.key),
@@ -132,7 +132,10 @@ async def test_a_host_says_who_it_is_with_the_keys_of_its_identity_and_a_new_ses
         assert (cluster.wireguard.secret, cluster.tunnel_key) == (tunnel, hostkeys.public_key(tunnel))
         assert cluster.hosts == {who.host: replace(facts, vtep=member(HERE).address)}
         assert (cluster.operator, cluster.boot_id, cluster.secret) == (b"o" * 32, "b", who.secret)
-        assert (cluster.mark, seeds(cluster)) == (names.cluster_mark(cluster.cluster_id), [(THERE, PORT)])
+        assert (cluster.mark, seeds(cluster)) == (
+            names.cluster_mark(cluster.cluster_id),
+            [(THERE, gossip_port())],
+        )
         assert (cluster.part(Offload).devices, cluster.alarms) == (["offloading"], {})
         assert server.watchdog.stalled(1000) == ["gossip", "netlink"]
         assert (server.state_dir / "reserve").exists()
@@ -161,7 +164,7 @@ async def test_a_host_whose_identity_answers_at_its_former_address_begins_anew(
             ([], ["cloned-image"]) if copy else ([before.host], [])
         )
         assert open_in(server.state_dir) == [f"{server.state_dir}/journal"]
-        assert not steps or steps.args["ask"] == (server.place.udp, before.host, RING, (THERE, PORT))
+        assert not steps or steps.args["ask"] == (server.place.udp, before.host, RING, (THERE, gossip_port()))
 
 
 @pytest.mark.parametrize(
@@ -313,7 +316,7 @@ async def test_hosts_answer_each_others_queries_unless_one_is_expelled_or_anothe
     other.address = THERE
     async with server.started() as here, other.started() as there, trio.open_nursery() as nursery:
         nursery.start_soon(there.streams.serve)
-        question = Address(THERE, PORT), Query("weather", b"")
+        question = Address(THERE, gossip_port()), Query("weather", b"")
         (reply,) = await here.streams.query(there.me, *question)
         assert "does not support the query 'weather'" in reply.error
         with pytest.raises(FAILURES):
