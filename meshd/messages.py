@@ -21,7 +21,7 @@ QUERY_MAX_BYTES = 60 * 1024
 
 Digest = Annotated[bytes, msgspec.Meta(min_length=DIGEST_BYTES, max_length=DIGEST_BYTES)]
 MemberState = Annotated[int, msgspec.Meta(ge=0, le=3)]
-"""0 unknown, 1 alive, 2 suspect, 3 failed or left."""
+"""A host's state: 0 unknown, 1 alive, 2 suspect, 3 failed or left."""
 
 
 class View(msgspec.Struct, frozen=True, array_like=True):
@@ -103,7 +103,7 @@ class News(msgspec.Struct, frozen=True, array_like=True, tag=8):
 
 
 class Stamp(msgspec.Struct, frozen=True, array_like=True):
-    """A key and the version the sender holds."""
+    """A record's key, and the version of the record that the sender has."""
 
     kind: Annotated[int, msgspec.Meta(ge=0, le=31)]
     id: Id16
@@ -269,7 +269,7 @@ class MtuProbe(msgspec.Struct, frozen=True, array_like=True, tag=19):
 
 
 class MtuAck(msgspec.Struct, frozen=True, array_like=True, tag=20):
-    """A MtuProbe arrived whole."""
+    """Confirms that an MtuProbe has arrived."""
 
     nonce: U64
 

@@ -100,7 +100,7 @@ class Kind(enum.IntEnum):
     MEMBER = 1  # a host's membership. id: host id; version: (incarnation, Rank, session)
     HOST = 2  # a host's lasting facts. id: host id; version: (floor, counter, host id)
     NETWORK = 3  # id: network id; tombstones are permanent
-    ENDPOINT = 4  # id: endpoint id; version (endpoint incarnation, counter, writer)
+    ENDPOINT = 4  # id: endpoint id; version: (endpoint incarnation, counter, writer)
     GRANT = 5  # id: hash of the grant; never changed or deleted
     FORGOTTEN = 6  # id: host id; the host was removed and can never rejoin; has no tombstone
     RECORD = 7  # id: hash of name and address; a name that an operator gave to an address
@@ -148,9 +148,9 @@ class Version(NamedTuple):
 
 
 MOVED = 1 << 32
-"""The initial ``Version.counter`` of an endpoint that has moved here from another host. The tombstone of such
-an endpoint is kept forever: the new host's floor does not void the former host's record, which could
-otherwise reappear (state/store.py).
+"""The initial ``Version.counter`` of an endpoint that has moved from another host. Its tombstone is kept
+forever. Otherwise the former host's record of it, which the new host's floor does not void, could reappear
+(state/store.py).
 """
 
 
@@ -202,11 +202,11 @@ class HostFacts(Extensible, frozen=True, array_like=True, gc=False):
     name: Name
     vtep: PackedIp  # source address of its VXLAN traffic
     vxlan_port: Port
-    # The MTU, in bytes, of the interface that has the VTEP address.
+    # The MTU of the interface that has the VTEP address.
     underlay_mtu: U16
     # ENDPOINT records from this host with a sequence number at or below the floor are void (state/store.py).
     floor: U64 = 0
-    # Prefixes that the host already routes. Subnets taken from a pool avoid them.
+    # The destinations of the host's routes. Automatically chosen subnets avoid them.
     routes: Annotated[tuple[Short, ...], msgspec.Meta(max_length=64)] = ()
     draining: bool = False  # the host accepts no new endpoints
     card: Short = ""  # name of the interface that has the host's address
@@ -225,7 +225,7 @@ class Subnet(msgspec.Struct, frozen=True, array_like=True):
     """One address range of a network."""
 
     cidr: Short
-    gateway: Short  # the same address on every host
+    gateway: Short  # every host uses this same gateway address
     # The index of the subnet's network address. The address at offset n in the subnet has the index start + n
     # (state/addresses/layout.py).
     start: U64 = 0
@@ -263,7 +263,7 @@ class Endpoint(Extensible, frozen=True, array_like=True, gc=False):
     host: Id16
     name: Name
     index: U64  # the position of its addresses within the network; one index covers IPv4 and IPv6
-    # Derived from ``index``; IPv4 before IPv6.
+    # IPv4 before IPv6.
     ips: Annotated[tuple[PackedIp, ...], msgspec.Meta(max_length=8)]
     mac: Mac
     ifname: IfName
@@ -354,7 +354,7 @@ class Roll(Extensible, frozen=True, array_like=True, gc=False):
     salt: Id16  # the key for the keyed hashes in ``hosts`` and ``records``
     after: bytes  # ids of the rolls that this one replaces, concatenated
     hosts: bytes  # for each host: its id, and hashes of its host key and signing key
-    records: bytes  # hashes of the records that stay valid without a signature from one of ``hosts``
+    records: bytes  # hashes of the records that stay valid although none of ``hosts`` signed them
     signature: Signature = b""
 
 
@@ -377,8 +377,8 @@ class RingKeyFacts(Extensible, frozen=True, array_like=True, gc=False):
     # Hash of the expelled hosts that the key's creator knew of. If more hosts turn out to be expelled, the
     # key must be replaced.
     without: Annotated[bytes, msgspec.Meta(max_length=16)] = b""
-    # The most recently expelled host, and the operator's signature of that expulsion. They prove the number
-    # of expulsions in this record's version, so that it cannot be forged.
+    # The most recently expelled host, and the operator's signature of that expulsion. The signature covers
+    # the number of expulsions, so no host can forge that number in this record's version.
     expelled: Annotated[bytes, msgspec.Meta(max_length=16)] = b""
     signature: Signature = b""
     # Hash of the rolls that the key's creator knew of. Versions without rolls write b"".
@@ -469,8 +469,8 @@ class BridgePort(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     name: IfName
     mac: Mac
-    # The saved configurations below apply only during this boot, and to the NIC and bridge with these
-    # ifindexes.
+    # ``configuration`` and ``before`` apply only during the boot ``boot_id``, and only while the NIC has the
+    # ifindex ``index`` and the bridge has ``bridge_index``.
     boot_id: Short
     index: U32
     bridge_index: U32 = 0
@@ -479,8 +479,8 @@ class BridgePort(msgspec.Struct, frozen=True, array_like=True, gc=False):
     deadline_ms: U64 = 0
     # When the NIC joined the bridge (CLOCK_BOOTTIME). Address lifetimes in ``configuration`` count from then.
     moved_ms: U64 = 0
-    # The NIC's (``configuration``) and the bridge's (``before``) configuration before the NIC joined, as
-    # netlink messages (kernel/devices/configuration.py).
+    # The configuration that the NIC had before it joined the bridge, as netlink messages
+    # (kernel/devices/configuration.py). ``before`` is the bridge's configuration at that time.
     configuration: bytes = b""
     before: bytes = b""
 
@@ -580,10 +580,10 @@ class KindSpec(NamedTuple):
     tombstone: type[Extensible] | None = None  # the body of a deleted record; None if there is no such body
     # The records are signed, and withdrawn if an expelled host wrote them. The bodies need a ``proof`` field.
     signed: bool = False
-    # Earlier versions wrote these records unsigned, so such a record is accepted and signed on receipt.
+    # Earlier versions did not sign this kind. A host accepts an unsigned record, and signs it itself.
     once_unsigned: bool = False
     restorable: bool = True  # if an expulsion invalidates a record, its previous version is restored
-    # Reviving a deleted record is a security risk, so a roll that lacks space omits other tombstones first.
+    # Reviving a deleted record of this kind is a security risk, so a full roll omits other tombstones first.
     vital_tombstones: bool = False
 
 

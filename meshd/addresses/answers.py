@@ -13,7 +13,7 @@ from meshd.runtime.tables import Tables
 from meshd.state.addresses.grants import grant_item
 
 NAMINGS_ALONG = 2
-"""How many grants that appoint successors are sent with an answer, newest only: the peer has the rest."""
+"""An answer also carries this many of the newest grants that appoint successors. The peer has older ones."""
 REFUSAL_MAX_CHARS = 200  # the longest refusal text that messages.BlockAnswer can carry
 
 
@@ -39,8 +39,8 @@ async def answer(cluster: Cluster, peer: HostId, ask: Ask) -> None:
 def _last_at(tables: Tables, grants: Sequence[Item]) -> Iterator[Item]:
     """Yield the tombstone of the last endpoint that used each individually granted address.
 
-    The next endpoint with that address reuses the old endpoint's id, so its record must outrank the
-    tombstone. The requesting host may not have received the tombstone by gossip yet.
+    The next endpoint with that address reuses the old endpoint's id, so its record needs a higher version
+    than the tombstone. The requesting host may not have received the tombstone by gossip yet.
     """
     for grant in (item.body for item in grants):
         if isinstance(grant, Grant) and grant.size == 1:
@@ -69,7 +69,7 @@ async def vouch(cluster: Cluster, peer: HostId, hold: Hold) -> None:
     if cluster.alarms.state_in_doubt:
         return
     sound = cluster.grants.sound
-    # Choose the grants before waiting for the disk: those that arrive meanwhile may not be written yet.
+    # List the grants before waiting for the disk write, which may not include grants that arrive later.
     here = [key for key in hold.grants if sound(key)]
     try:
         await cluster.on_disk()

@@ -1,4 +1,4 @@
-"""Has other hosts confirm that they have stored this host's grants, so that it may use the granted blocks.
+"""Asks other hosts to confirm that they have stored the grants to this host, so that it may use the blocks.
 
 This is only needed while a member runs an earlier version (state/addresses/confirm.py). Otherwise a grant is
 stored as confirmed at once, so that its block stays usable if a host with an earlier version joins later.
@@ -20,7 +20,7 @@ from meshd.state.addresses.grants import GrantBook, GrantId, grant_item
 
 log = structlog.get_logger("meshd.holds")
 
-# Pause before asking hosts to confirm a grant, so that gossip delivers it first. A waiting attach skips it.
+# Delay before asking hosts to confirm a grant, so that gossip delivers it first. Skipped if an attach waits.
 GATHER_S = 0.1
 
 

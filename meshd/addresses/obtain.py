@@ -36,7 +36,7 @@ class Recipient(NamedTuple):
     network: Item
     layout: Layout
     endpoint: EndpointId = b""
-    mine: Set[EndpointId] = frozenset()  # endpoints whose addresses count as free for this one
+    mine: Set[EndpointId] = frozenset()  # this endpoint may take these endpoints' addresses
 
 
 async def reserve(to: Recipient, want: int | None = None) -> int:
@@ -65,7 +65,7 @@ async def reserve(to: Recipient, want: int | None = None) -> int:
 async def reserve_exactly(to: Recipient, space: IndexSpace, want: int) -> int:
     """Reserve the index ``want``, requesting it from its owner if necessary.
 
-    An owner may return an often transferred index to an earlier owner instead. That host is then asked next.
+    If the index has changed owners too often, its owner hands it back to an earlier owner, who is asked next.
     """
     tried: set[HostId] = set()
     given: list[Item] = []
@@ -77,12 +77,12 @@ async def reserve_exactly(to: Recipient, space: IndexSpace, want: int) -> int:
             await wait(to.cluster, found)
         elif found.owners[0] in to.cluster.forgotten:
             raise not_taken_over(to.cluster, f"{found.what}, which was forgotten")
-        # Rule out owners that seem to be down, but only in the first round. A later owner was chosen by a
-        # host that considers it alive.
+        # Skip an owner that seems to be down, but only on the first attempt. On later attempts, the previous
+        # owner has just handed the index to a host that it considers alive.
         elif not number:
             tried |= unreachable(to.cluster, space.network)
         if isinstance(found, NeedBlock) and found.owners[0] not in tried:
-            # Only one host can grant the index, so its refusal is passed on as the error.
+            # No other host can grant the index, so a refusal by its owner is raised to the caller.
             tried.add(found.owners[0])
             given = await to.cluster.part(GrantRequests).block(
                 found.owners[0], space.network, found.size, want, proof=given
@@ -141,7 +141,7 @@ async def _reserve_any(to: Recipient, space: IndexSpace) -> int:
                     tried.discard(cluster.me)
                     tried.add(owner)
                 elif not given or number >= BLOCK_ASKS_MAX:
-                    tried.add(owner)  # do not ask this owner again
+                    tried.add(owner)
             return _index(_take(to, space, {*tried, *cluster.members}))
         except Unavailable as error:
             raise unconfirmed or _explained(cluster, space, error, refusals) from None
@@ -188,7 +188,7 @@ async def reserve_within(to: Recipient, within: Prefix) -> int:
 def _take(
     to: Recipient, space: IndexSpace, tried: Set[HostId], want: int | None = None
 ) -> int | NeedBlock | Unconfirmed:
-    """Choose an index and reserve it, or return the block or confirmations that are needed first.
+    """Choose and reserve an index, or return which block to request or which confirmations to wait for first.
 
     This function never awaits, so two attaches cannot get the same index. It also checks on every call that
     allocation is still allowed: while the caller waited, this host may have learnt that its state is
@@ -209,7 +209,6 @@ def _take(
 
 
 def _index(found: int | NeedBlock | Unconfirmed) -> int:
-    """Return the index, or raise Unavailable explaining why there is none."""
     if not isinstance(found, int):
         raise Unavailable(found.what, found.hint)
     return found

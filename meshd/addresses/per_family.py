@@ -66,7 +66,7 @@ async def allot(to: Recipient, wanted: tuple[bytes, ...] = (), *, alone: bool = 
 
 
 def _note(to: Recipient, ip: bytes) -> None:
-    """Mark an address that is allocated without its pair as used, both by itself and under its index."""
+    """Mark one IPv4 or IPv6 address as used in both usage tables: of unpaired addresses, and of indices."""
     to.cluster.usage.reserve(singles_of(to.network.id), place_of(ip), to.endpoint)
     to.cluster.usage.reserve(to.network.id, number(to.layout, ip), to.endpoint)
 
@@ -93,7 +93,7 @@ async def _any(to: Recipient, lengths: Set[int]) -> tuple[int | None, tuple[byte
 
 
 def _left_over(to: Recipient, lengths: Set[int]) -> Iterator[tuple[bytes, ...]]:
-    """Yield free addresses of the families in ``lengths`` from indices whose two addresses were split up."""
+    """Yield free addresses, one per family in ``lengths``, from indices whose address pair was split."""
     cluster, singles = to.cluster, singles_of(to.network.id)
     use = cluster.usage.of(singles)
     for owner, block in list(cluster.grants.blocks(to.network.id)):
@@ -150,10 +150,10 @@ def _check(to: Recipient, ip: bytes) -> None:
 
 
 async def _hold(to: Recipient, index: int) -> bool:
-    """Reserve an index with both its IPv4 and its IPv6 address. Return False if they cannot be had together.
+    """Reserve both the IPv4 and the IPv6 address of an index, and return whether that was possible.
 
-    That is so if they have been split up for separate allocation (addresses/split.py), or if one of them is
-    in use or may not be assigned to endpoints.
+    It is not possible if the two are allocated separately (addresses/split.py), or if one of them is in use
+    or may not be assigned to endpoints.
     """
     grants, network = to.cluster.grants, to.network
 

@@ -91,7 +91,7 @@ async def transfer(cluster: Cluster, asker: HostId, ask: BlockAsk) -> list[Item]
         cluster.grants.add(grant)
     await cluster.commit(grants)
     if isinstance(space, SingleSpace) and (first := cluster.grants.genesis(ask.network)) is not None:
-        # Include the first grant of the chain of ownership, which the peer needs to validate the others.
+        # The peer may lack the root grant of the unpaired addresses, and needs it to validate these grants.
         return [grant_item(first), *grants]
     return grants
 
@@ -124,7 +124,7 @@ def _cut(cluster: Cluster, space: IndexSpace, asker: HostId, ask: BlockAsk) -> l
     if isinstance(space, SingleSpace):
         users = [cluster.endpoints.get(id_) for id_ in use.holders.get(ask.start, ())]
         if all(user is not None and user.host == asker for user in users):
-            busy.discard(ask.start)  # only the requesting host uses the address, so it may be granted
+            busy.discard(ask.start)  # no endpoint on another host uses the address, so it may be granted
     return blocks.transfer(
         cluster.grants, space, cluster.me, asker,
         size=ask.size, exact=ask.start if ask.exact else None, busy=busy, live=len(alive), alive=alive,

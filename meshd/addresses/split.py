@@ -61,10 +61,10 @@ async def _own(to: Recipient, ip: bytes) -> None:
 
 
 async def _begin(cluster: Cluster, network: NetworkId, place: int) -> None:
-    """Get the root grant (see ``write_root``) and the address numbered ``place`` from the network's creator.
+    """Ask the network's creator for the unpaired address ``place`` and for the root grant (``write_root``).
 
-    No other host may write the root grant for it: on receiving a grant in its own name that it did not write,
-    the creator would conclude that it has lost state. Raises Unavailable.
+    The creator must write the root grant itself. If it received a grant in its own name that it did not
+    write, it would conclude that it has lost state. Raises Unavailable.
     """
     host = creator(cluster, network)
     if host is None:
@@ -120,7 +120,7 @@ async def _split(to: Recipient, index: int) -> None:
 
 
 async def _split_here(to: Recipient, index: int, using: dict[EndpointId, bytes]) -> None:
-    """Split an index into separately allocated addresses, first obtaining it from its owner if necessary.
+    """Obtain an index from its owner, and record that its IPv4 and IPv6 addresses are allocated separately.
 
     ``using`` maps each endpoint that uses one of the index's addresses to that address.
     """
@@ -134,7 +134,7 @@ async def _split_here(to: Recipient, index: int, using: dict[EndpointId, bytes])
         cluster.grants.add(item)  # before any await, so that the index cannot be allocated meanwhile
         await cluster.commit([item])
     except Unavailable:
-        if split_grant(cluster.grants, network, index) is None:  # ignore the error if the owner split it
+        if split_grant(cluster.grants, network, index) is None:  # no error if the owner has split the index
             raise
     finally:
         cluster.usage.unreserve(keeper.endpoint)
@@ -152,10 +152,10 @@ def _only(to: Recipient, id_: EndpointId, index: int) -> bytes:
 
 
 async def split_for(cluster: Cluster, network: NetworkId, index: int) -> Item | None:
-    """Answer a peer's request for an index by splitting it, if an endpoint uses just one of its addresses.
+    """Handle a peer's request for an index of which an endpoint uses only one address (IPv4 or IPv6).
 
-    Returns the grant that records the split, or None if there is no such endpoint and the index is not split.
-    Raises Conflict, Unavailable.
+    The index is split, so that its other address can be allocated separately. Returns the grant that records
+    the split, or None if no such endpoint exists and the index is not split. Raises Conflict, Unavailable.
     """
     if network not in cluster.networks:
         return None

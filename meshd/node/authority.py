@@ -27,8 +27,9 @@ from meshd.wire.hostkeys import expulsion, signed
 from meshd.wire.rolls import Keys, Listed
 
 NO_STAMP = bytes(proofs.STAMP_BYTES)
-"""A stamp is the part of a signature that identifies the rolls that the signer knew. This one matches no
-rolls. A host uses it to sign a received record that may have come from an expelled host.
+"""A signature's stamp identifies the rolls that the signer knew. This stamp matches no rolls. A host signs a
+received record with it if the record may have come from an expelled host, so that the signature does not make
+the record valid.
 """
 
 # An admission's version counter is this value minus its time, so that the earliest admission wins.
@@ -95,7 +96,7 @@ class Authority:
 
     @property
     def complete(self) -> bool:
-        """Whether no record of a known expulsion is missing: each needs its FORGOTTEN record and its roll."""
+        """Whether this host has both the FORGOTTEN record and the roll of every known expulsion."""
         named = {body.roll for body in self.expelled.values() if body.roll}
         expelled = {roll.expelled for roll in self.rolls.values()} - {self._me}
         return named <= self.rolls.keys() and expelled <= self.expelled.keys()
@@ -177,7 +178,7 @@ class Authority:
         return self._signer.sign(item)
 
     def vouch(self, item: Item, *, safe: bool = True) -> Item:
-        """Sign a record on behalf of another host. Pass ``safe=False`` if that host may be expelled."""
+        """Sign a record for another host. Pass ``safe=False`` if that host may have been expelled."""
         if not carries_authority(item):
             return item
         return self._signer.sign(item, self.stamp if safe else NO_STAMP)
@@ -214,7 +215,7 @@ class Authority:
             if item.kind == Kind.ADMISSION or self.is_expulsion(item):
                 return False
             if item.kind == Kind.NETWORK and not item.dead and item.version.counter:
-                return True  # listing it lets hosts tell which updates of the network came after the roll
+                return True  # so that hosts can tell which updates of the network came after the roll
             author = proofs.author(item)
             return author is None or bool(author.stamp) or author.signer not in signers
 

@@ -153,7 +153,7 @@ class Node:
         self.heard_from: dict[HostId, Address] = {}
         """The source address of each host's last datagram."""
         self.seen_at: dict[HostId, bytes] = {}
-        """For each peer, the packed source address that it saw on this host's last TCP probe."""
+        """For each peer, this host's packed address as that peer saw it in the last TCP probe."""
         self._started = now
         self._joined = False
         self._equal: set[HostId] = set()
@@ -163,7 +163,7 @@ class Node:
         self._differing = 0
         self._repaired_at: dict[HostId, float] = {}
         self._syncing: dict[HostId, float] = {}
-        self._fetching: dict[Key, tuple[Version, float]] = {}  # requested version, and when
+        self._fetching: dict[Key, tuple[Version, float]] = {}  # version and time of each request
         self._relearning = False
         self._wall_offset_s = wall_offset_s
         self.heard_at = -math.inf
@@ -488,7 +488,7 @@ class Node:
         return self.dismissal.record is None and self.ring_talk.due(self.me, self.swim.alive_ids(), now)
 
     def admit(self, applicant: Applicant, source: Address, now: float, wall_ms: int) -> None:
-        """Answer a host that wants to join with a token. Commit Gate.paperwork's records before this call."""
+        """Answer a host that wants to join with a token. First commit the records from Gate.paperwork."""
         self.ring_talk.answer_applicant(applicant, source, now, wall_ms)
 
     def refuses(self, host: HostId, key_id: int) -> str:
@@ -504,7 +504,6 @@ class Node:
         return "former-key" if host not in self.swim.members or host in self.store.shut_out else ""
 
     def _check_sender(self, opened: Greeting | Greeted | Data, key_id: int, now: float) -> None:
-        """Raise WireError if a datagram's sender is refused."""
         if reason := self.refuses(opened.host, key_id):
             raise WireError(reason)
         if key_id == self.ring.key.id:
@@ -531,7 +530,7 @@ class Node:
 
     def _dismissed(self, record: Item, now: float) -> None:
         """Store the record that this host was forgotten, now that the other members have confirmed it."""
-        if record.version == FOUNDING:  # built from a refusal of the ring key, without which no sync can run
+        if record.version == FOUNDING:  # this host was refused the ring key, so it could never sync
             self.set_in_sync(True, now)
         self.merge(record, None, now, flood=False)
 
@@ -546,7 +545,7 @@ class Node:
             self._seal(host, join([encode_message(msg.News((item,)))]), now)
 
     def set_in_sync(self, in_sync: bool, now: float) -> None:
-        """Set the result of ``in_sync``. False lasts until this host has compared digests again."""
+        """Set the result of ``in_sync``. After False, this host must compare digests with its peers again."""
         self._in_sync, self._started = in_sync, now
         self._equal.clear()
 
@@ -668,7 +667,7 @@ class Node:
                 return
             if mine.version == item.version and item.key in self._fresh:
                 self._fresh[item.key][1].add(source)
-            elif flood and mine.version > item.version:  # the sender is behind: update it now
+            elif flood and mine.version > item.version:  # the sender's version is older: send it ours
                 self._news([source], mine, own=False)
             return
         self._events += [Changed(change, source) for change in changes]
@@ -695,7 +694,7 @@ class Node:
             self.distrust(f"{what}: the state was lost or rolled back", now)
 
     def _mine(self, item: Item) -> bool:
-        """Return whether only this host can have written a record, so that its own disk should have had it.
+        """Return whether only this host can have written a record. If so, the record should be on its disk.
 
         Records of unknown kinds never count, because this version cannot tell what their id refers to.
         """
@@ -715,11 +714,11 @@ class Node:
             self.sealer.learn(item.id, facts.session)
             self._path_mtu.add(item.id, Address.unpack(facts.address, facts.port), now)
         else:
-            self._rings.remove(item.id)  # a failed host catches up by digest when it is back
+            self._rings.remove(item.id)  # when a failed host is back, anti-entropy updates it
             self._path_mtu.remove(item.id)
 
     def _note_underlay(self, item: Item, now: float) -> None:
-        """Note the underlay MTU in another host's record."""
+        """Pass the underlay MTU from another host's record to path MTU discovery."""
         if isinstance(item.body, HostFacts) and item.id != self.me:
             self._path_mtu.told(item.id, item.body.underlay_mtu, now)
 
@@ -751,14 +750,11 @@ class Node:
 
     # --- digests and repair ---------------------------------------------------------------------------------
     def _digest_seen(self, peer: HostId, digest: bytes, now: float) -> None:
-        """Compare a peer's digest with this host's.
-
-        Two consecutive mismatches are unlikely to be updates in flight, so they start a repair.
-        """
+        """Compare a peer's digest with this host's. Start a repair after DIFFERING_CONTACTS mismatches."""
         if digest == self.store.digest:
             self.survey.matched(peer)
             self._agreed(peer, now)
-            self.in_sync(now)  # latch the result now, because it counts only peers that are still alive
+            self.in_sync(now)  # store the result now: it would change if an agreeing peer failed later
             return
         self._equal.discard(peer)
         self._differing += 1
@@ -806,7 +802,7 @@ class Node:
         if (ring := self.ring.ring(now)) != self.sealer.keyring:
             rotated = ring.primary != self.sealer.keyring.primary
             self.sealer.keyring = ring
-            self._fetching.clear()  # a fetch under the former key may have been refused
+            self._fetching.clear()  # peers may have refused fetches that used the former ring key
             self._events.append(RingChanged(ring, rotated))
         self._carry(now)
         self._pass_on()
@@ -817,7 +813,7 @@ class Node:
             self._seal(host, plaintext, now)
 
     def _carry(self, now: float) -> None:
-        """Process swim's outputs until there are no more."""
+        """Act on swim's records, messages and events until it produces no more."""
         while True:
             items, flood = self.swim.take_items(), self.swim.take_flood()
             sends, events = self.swim.take_sends(), self.swim.take_events()

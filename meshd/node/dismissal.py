@@ -66,8 +66,8 @@ class Dismissal:
     def refused(self, answer: Answer | None, by: HostId, now: float, wall_ms: int) -> None:
         """Process a member's refusal of the ring key.
 
-        A host that was forgotten before a key rotation can decrypt nothing else, so it learns of its removal
-        from such a refusal.
+        If this host was forgotten and the key was then rotated, it cannot decrypt any gossip. It then learns
+        of its removal only from such a refusal.
         """
         me, members = self._swim.me, self._swim.members
         forgotten = answer in (Answer.FORGOTTEN, Answer.FORGOTTEN_UNCONFIRMED)
@@ -94,7 +94,7 @@ class Dismissal:
             self._report(REINSTATED("the report that this host was forgotten is not confirmed"))
 
     def tick(self, heard_at: float, now: float) -> list[Member]:
-        """Return the members to ask for the ring key now. Accept being forgotten once all confirm it.
+        """Return the members to ask for the ring key now. Once all have confirmed the removal, accept it.
 
         ``heard_at`` is when this host last read a datagram. The removal is accepted only after a round of
         requests, so that this host has time to learn of members that joined while it was off.
@@ -112,7 +112,7 @@ class Dismissal:
             self._accept(record, now)
             return []
         self._asked, self.deadline = True, now + ASK_EVERY_S
-        again = self._some(witnesses, 2)  # keep asking two members, or the report expires (STALE_S)
+        again = self._some(witnesses, 2)  # without fresh refusals, the record is dropped after STALE_S
         silent = [member for member in missing if member.id not in self._answers]
         names = text_first(sorted(member.facts.name for member in silent or missing), PEERS_NAMED_MAX)
         text = (

@@ -61,7 +61,7 @@ class RingChanged(msgspec.Struct, frozen=True):
 
 
 class JoinAsked(msgspec.Struct, frozen=True):
-    """A host with a token requests the ring key. Commit Gate.paperwork's records, then call Node.admit."""
+    """A host asks to join with a token. Commit the records from Gate.paperwork, then call Node.admit."""
 
     datagram: bytes
     source: Address
@@ -78,7 +78,7 @@ class Withdrawn(msgspec.Struct, frozen=True):
 
 
 class AdmissionChanged(msgspec.Struct, frozen=True):
-    """``host`` is now ignored because no member has admitted it, or is no longer ignored (Store.shut_out)."""
+    """This host has started or stopped ignoring ``host``. Hosts that no member has admitted are ignored."""
 
     host: HostId
 

@@ -88,7 +88,7 @@ def signed_again(item: Item, signature: bytes, now_ms: int) -> Item:
 def former_operators(
     node: Node, cluster: bytes, former: Sequence[bytes], operator: bytes
 ) -> tuple[bytes, ...]:
-    """Return the former operator keys to keep. Beyond FORMER_MAX, prefer those that signed stored records."""
+    """Return up to FORMER_MAX former operator keys to keep, preferring those that signed stored records."""
     keys = [key for key in dict.fromkeys(reversed(former)) if key not in (b"", operator)]
     if len(keys) > FORMER_MAX:
         keys.sort(key=lambda key: not _in_use(node, cluster, key))
@@ -118,7 +118,7 @@ def still_needed(
 
 
 def _in_use(node: Node, cluster: bytes, key: bytes) -> bool:
-    """Return whether an operator key signed a stored expulsion or roll, or is needed for RingKeyFacts."""
+    """Return whether an operator key made the signature in a stored expulsion, roll or ring key record."""
     texts = [(getattr(item.body, "signature", b""), text) for item, text in signed_by_operator(node, cluster)]
     record = node.gate.record
     if record is not None and isinstance(record.body, RingKeyFacts):

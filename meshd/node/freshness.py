@@ -40,7 +40,7 @@ class Freshness:
             self._write(tuple(member.id for member in others), now)
 
     def compared(self, peer: HostId, now: float) -> None:
-        """Note that this host has all of a peer's records. After enough peers, it may grant again."""
+        """Note that this host has all of a peer's records. With enough peers, granting addresses resumes."""
         if self._listed():
             self._compared.add(peer)
             if not self._pending():
@@ -60,7 +60,7 @@ class Freshness:
         return [] if enough else missing
 
     def _former(self) -> list[Member]:
-        """Return the hosts that were members when ``doubt`` suspended granting, and still are."""
+        """Return the current members that were already members when this host stopped granting addresses."""
         listed = {*self._listed()}
         return [member for member in self._others() if member.id in listed] if listed else []
 

@@ -128,7 +128,7 @@ class Gate:
         return Answer.USED_UP if token.once and token.admitted else None
 
     def bind_earlier_tokens(self) -> list[Item]:
-        """Tie tokens that an earlier meshd issued to the current ring key, and return their new records.
+        """Bind the join tokens of earlier meshd versions to the current ring key, and return the new records.
 
         A token that is older than that key becomes invalid.
         """

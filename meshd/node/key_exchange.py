@@ -31,7 +31,7 @@ LOST_AFTER_S = 20.0
 # Hosts take turns, in order of id, to create a missing ring key. Each waits this much longer than the last.
 NEXT_MAKER_S = 10.0
 OFFER_EVERY_S = 1.0
-# After 60 unanswered attempts to join with a token, retry only every 60 s. The constant is both numbers.
+# After this many unanswered attempts to join with a token, a host also waits this many seconds between them.
 OFFER_SLOWLY_AFTER = 60
 
 
@@ -189,13 +189,13 @@ class KeyExchange:
             self._offer, self._offer_at, self._offers, self.refusal = (token, addresses), now, 0, None
 
     def told(self, item: Item, source: HostId | None, now: float) -> None:
-        """Process the ring key record, and ask its sender for the key if this host lacks it."""
+        """Process the record that announces a ring key. If this host lacks the key, ask the sender for it."""
         lacks = isinstance(item.body, RingKeyFacts) and self._keys.told(item.version, item.body, now)
         if lacks and source is not None:
             self.ask(source, now)
 
     def tick(self, alive: Iterable[HostId], now: float) -> None:
-        """Repeat the requests for a missing ring key: to some ``alive`` hosts, and with a pending token."""
+        """Ask some ``alive`` hosts again for a missing ring key, and repeat any unanswered join request."""
         if self._keys.due_to_ask(now):
             peers = [host for host in alive if host in self._addresses()]
             for host in self._rng.sample(peers, min(ASKED_AT_ONCE, len(peers))):
@@ -245,8 +245,8 @@ class KeyExchange:
         self._due_since = min(self._due_since, now)
         waited_s = now - self._due_since
         if not self._keys.can_make(self._authority):
-            # The key's version may claim an expulsion whose records never arrive. The expelled host itself
-            # may have made such a key, so allow another key to replace it.
+            # This host's key may count an expulsion whose records never arrive, for example because the
+            # expelled host made the key. Allow another key to replace it.
             if waited_s >= LOST_AFTER_S:
                 self._keys.give_way()
             return False

@@ -18,7 +18,7 @@ from meshd.swim.outbox import drain
 # 1,000 hosts take 100 s.
 MTU_PROBE_GAP_S = 0.1
 MTU_PROBE_TIMEOUT_S = 0.3  # the same timeout as for a direct ping (swim/probe.py)
-# A size counts as too large after this many unanswered probes. The search ends by retesting the smallest one.
+# A packet size counts as too large after this many unanswered probes.
 MTU_PROBE_TRIES = 3
 
 # How often a path with the full MTU is measured again. One full-size probe costs as much as fifteen pings.
@@ -83,7 +83,7 @@ class _Round(msgspec.Struct):
         if not self.carried:
             self.size = self.floor
         elif self.carried + 1 == self.lost:
-            self.size, self.confirming = self.lost, True  # retry, so that random loss raises no alarm
+            self.size, self.confirming = self.lost, True  # test it again, in case the loss was random
         elif self.carried < self.hint < self.lost:
             self.size = self.hint
         elif self.carried == self.hint:
@@ -110,7 +110,7 @@ class PathMtu:
         self._next_at = float("inf")
         self._rounds: dict[HostId, _Round] = {}
         self._narrow: dict[HostId, float] = {}  # when to measure each path with a reduced MTU again
-        self.paths: dict[HostId, Path] = {}  # the measured paths, by peer
+        self.paths: dict[HostId, Path] = {}
         self._probes: list[Probe] = []
         self._changed: list[HostId] = []
 
@@ -237,7 +237,6 @@ class PathMtu:
         self._probes.append(Probe(peer, found.nonce, found.size))
 
     def _go_on(self, peer: HostId, found: _Round, result: int | None, now: float) -> None:
-        """Probe the next size, or note the result."""
         if result is None:
             self._probe(peer, found, now)
             return

@@ -152,10 +152,9 @@ class RingKeys:
 
     # --- other hosts' records -------------------------------------------------------------------------------
     def proved(self, version: Version, expelled: bytes, signature: bytes) -> bool:
-        """Return whether a ring key's version is valid.
+        """Return whether a ring key's version (number of expulsions, counter, creator) is valid.
 
-        The operator must have signed its number of expulsions, and its counter must leave room for later
-        keys.
+        The operator must have signed that number, and the counter must leave room for later keys.
         """
         text = expulsion(self._trust.cluster, expelled, version.incarnation)
         expelled_so_many = not version.incarnation or self._trust.signed(signature, text)

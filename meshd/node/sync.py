@@ -38,8 +38,8 @@ class SyncSession:
         self._take = take
         self._opener = False
         self._phase = "open"
-        self._differing: dict[int, None] = {}  # used as a set, so a peer cannot grow it by repeating buckets
-        # Keep the bucket count that is sent to the peer, because the store may grow during the sync.
+        self._differing: dict[int, None] = {}  # bucket numbers; a dict, so that repeats take no memory
+        # Remember the bucket count that the peer is told, because the store's count may grow during the sync.
         self._own_count = store.digests.count
         self._count = 1
         self._send: dict[Key, Item] = {}

@@ -88,7 +88,7 @@ class Warden:
 
     # --- admission ------------------------------------------------------------------------------------------
     def used_newest_key(self, opened: Greeting | Greeted | Data, now: float) -> None:
-        """Take note of a host that has proved to hold this host's newest ring key."""
+        """Start admitting a new host, because its datagram proves that it has this host's newest ring key."""
         host = opened.host
         member = self._swim.members.get(host)
         if self._authority.rolls:
@@ -132,7 +132,7 @@ class Warden:
         return msgspec.structs.replace(item, version=item.version._replace(counter=Rank.LEFT))
 
     def _review_host(self, host: HostId, now: float) -> None:
-        """Shut out a known host that is not a member, or let one back in that has been admitted."""
+        """Start ignoring a known host that is not a member, or stop once it has been admitted."""
         record, admitted = self._store.get(Kind.MEMBER, host), self._authority.member(host)
         if record is None or admitted == (host not in self._store.shut_out):
             return
@@ -188,7 +188,7 @@ class Warden:
         if isinstance(body, RingKeyFacts) and not self._ring.proved(
             item.version, body.expelled, body.signature
         ):
-            return self._refuse("ring key")  # if this record were stored, no later key could replace it
+            return self._refuse("ring key")  # no later key could replace such a forged version
         if not authority.genuine(item):
             return self._refuse("expulsion")
         if carries_authority(item) and source is not None and proofs.author(item) is None:
@@ -247,17 +247,18 @@ class Warden:
     def _withdraw(self, item: Item, now: float) -> None:
         change = self._store.withdraw(item, self._authority.stands)
         self._node.emit(Changed(change, None), Withdrawn(item))
-        # Peers may still have a valid record that this one replaced. Delete no kernel objects until synced.
+        # The withdrawn record may have replaced a valid one that only peers still have. So delete no kernel
+        # objects until this host has synced with them.
         if item.kind != Kind.ADMISSION:
             self._node.set_in_sync(False, now)
         left = self._store.get(Kind.MEMBER, item.id) if item.kind == Kind.FORGOTTEN else None
         if change.item is None and left is not None and left.version.counter == Rank.LEFT:
-            # The invalid removal marked the host as left. Mark it as failed, so that it can refute that.
+            # The withdrawn removal marked the host as left. Mark it as failed, which it can refute.
             failed = Version(left.version.incarnation + 1, Rank.FAILED, left.version.writer)
             self._node.merge(msgspec.structs.replace(left, version=failed), None, now)
 
     def _revert_updates(self, item: Item, now: float) -> None:
-        """Undo an expelled host's changes to a network, where a member's later update has preserved them."""
+        """Undo an expelled host's changes to a network, if a member's later update has carried them over."""
         versions = [*self._store.history(item.key), item]
         known = [at for at, each in enumerate(versions) if self._authority.listed(each)]
         since = versions[known[-1] :] if known else versions

@@ -25,7 +25,7 @@ _STAMP = struct.Struct(">BQQ")
 
 
 class _Bucket:
-    """The keys in one bucket, and the sum of their hashes."""
+    """The record keys in one bucket, and the sum of the records' hashes."""
 
     __slots__ = ("keys", "sum")
 
@@ -94,7 +94,7 @@ class DigestTable:
             bucket.keys.pop(key, None)
 
     def _homes(self, key: Key) -> Iterator[_Bucket]:
-        """Yield the bucket of ``key``, and also its bucket in the next table if that exists already."""
+        """Yield the bucket of ``key`` and, if that is already split, its bucket in the next larger table."""
         yield self._buckets[bucket_of(key, self.count)]
         if self._halves and (index := bucket_of(key, 2 * self.count)) < len(self._halves):
             yield self._halves[index]

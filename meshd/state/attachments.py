@@ -21,7 +21,7 @@ class AttachmentIndex(IndexedDict[EndpointId, Attachment]):
     """This host's attachments. Callers must not modify the sets that the methods return."""
 
     def at(self, boot_id: str, place: Place) -> Set[EndpointId]:
-        """Return the endpoints with this namespace and interface name. Only old versions made duplicates."""
+        """Return the endpoint with this namespace and interface name. Old versions may have left several."""
         return self._under((boot_id, place))
 
     def within(self, boot_id: str, cookie: int) -> Set[EndpointId]:
@@ -33,7 +33,7 @@ class AttachmentIndex(IndexedDict[EndpointId, Attachment]):
         return self._under((attachment.boot_id, _namespace(attachment)))
 
     def owned(self, owner: str) -> Set[EndpointId]:
-        """Return the endpoints with this model.Attachment.owner, which must not be empty."""
+        """Return the endpoints that a container runtime knows as ``owner`` (Attachment.owner; not empty)."""
         return self._under(("owner", owner))
 
     def on(self, parent: str) -> Set[EndpointId]:

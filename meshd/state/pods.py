@@ -15,7 +15,9 @@ NAME_MAX_CHARS = 63  # the longest endpoint name; Kubernetes allows 253 for a po
 NAMESPACE_MAX_CHARS = 40  # leaves at least 18 characters of the endpoint name for the pod's name
 
 CLUSTER_DNS_NAMESPACE = "kube-system"
-"""Pods here cannot look up bare pod names, because cluster DNS forwards queries from all namespaces."""
+"""Pods in this namespace cannot look up a pod by its short name, because the cluster's DNS server runs here
+and forwards the queries of all namespaces.
+"""
 
 
 def full_name(pod: str, namespace: str) -> str:

@@ -151,7 +151,7 @@ class Store:
 
     def _remember(self, item: Item) -> None:
         replaced = [*self._history.pop(item.key, ()), item]
-        # Drop the oldest version from the host that wrote the most, so that one host cannot fill the history.
+        # If the history is full, drop the oldest entry of the most frequent writer, so no host can fill it.
         if len(replaced) > HISTORY_DEPTH:
             writers = [each.version.writer for each in replaced]
             del replaced[writers.index(max(writers, key=writers.count))]

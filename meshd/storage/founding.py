@@ -26,7 +26,7 @@ class Founding(msgspec.Struct, frozen=True):
     # other than the cluster's first. "" if this host was not given it.
     secret: Hex32 = ""
     former: tuple[Hex32, ...] = ()  # earlier operator keys that have signed expulsions
-    # The addresses to send a new join token to, if `meshctl join` was run again on this host.
+    # If `meshctl join` was run again on this host: the addresses of the hosts to ask with the new token.
     seeds: tuple[str, ...] = ()
 
     def cluster_secret(self, key: keys.RingKey) -> bytes:

@@ -134,7 +134,7 @@ def _is_damaged(path: Path, text: bytes, copy: BootCopy) -> bool:
         if later and not (nearly_equal(text, copy.read("identity")) and copy.nearly_equals(path.parent)):
             raise
         return True
-    # An empty machine hash is not damage: ``disown`` writes it on purpose.
+    # An empty hash of the machine-id is not damage: ``disown`` writes it on purpose.
     return bool(machine) and copy.is_of(path.parent)
 
 

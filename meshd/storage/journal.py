@@ -35,10 +35,7 @@ RESERVE_BYTES = 1024 * 1024
 
 
 class Journal:
-    """The journal and snapshot of one state_dir.
-
-    All methods block; ``DiskWriter`` calls them in a worker thread.
-    """
+    """The journal and snapshot of one state_dir. All methods block, so DiskWriter calls them in a thread."""
 
     def __init__(self, state_dir: Path, copy: BootCopy | None = None) -> None:
         self._copy = copy
@@ -92,7 +89,7 @@ class Journal:
                     self._put(path, kept.read_bytes())
                 else:
                     path.unlink(missing_ok=True)
-                # The .prev file is the fallback for the file that was just replaced, so it no longer applies.
+                # The .prev backup is from the same outdated state, so ``load`` must not fall back to it.
                 path.with_suffix(".prev").unlink(missing_ok=True)
 
     def _put(self, path: Path, data: bytes) -> None:
@@ -194,7 +191,7 @@ class Journal:
             raise
         os.close(self._fd)
         self._fd, self.size, self._renamed = fd, len(JOURNAL_MAGIC), True
-        with contextlib.suppress(OSError):  # if this fails, the next ``append`` retries it and raises
+        with contextlib.suppress(OSError):  # the next ``append`` retries this, and raises if it fails
             self._sync_rename()
         if self._copy is not None:
             self._copy.compacted(self.directory)

@@ -170,10 +170,10 @@ def _next_record(data: bytes, offset: int) -> int:
 
 
 def _check_magic(magic: bytes, ours: bytes, *, any_record: bool = False) -> None:
-    """Raise if a file does not start with our magic, whose last byte is the format version.
+    """Raise if a file's magic bytes differ from ``ours``. Their last byte is the format version.
 
-    ``any_record`` says that the file contains a valid record. An unrecognised magic then counts as damage to
-    those bytes, and does not raise.
+    If the file contains a valid record (``any_record``), unrecognised magic bytes are taken to be damaged,
+    and are accepted. A different format version always raises.
     """
     if magic[:-1] == ours[:-1] and magic != ours and magic[-1:].isdigit():
         raise LaterFormatError("written in a format that this version cannot read")

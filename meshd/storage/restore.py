@@ -26,7 +26,7 @@ def restore(state_dir: Path, copy: BootCopy, seed: Path, boot_id: str) -> str:
         return _restore_ring(state_dir, copy, seed) or of_identity
     if not (_serves_containers(copy, boot_id) and _same_cluster(copy, seed)):
         return ""
-    for name in ("keyring", "identity"):  # identity last, so that the restore is repeated after a crash
+    for name in ("keyring", "identity"):  # identity last, so that the next start retries after a crash
         if kept := copy.read(name):
             files.put_back(state_dir / name, kept)
     return EMPTY

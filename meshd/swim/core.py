@@ -103,13 +103,13 @@ class Swim:
             self._answer(self._own.heard(item, now), item.version.incarnation, facts=item.body)
 
     def readmit(self, item: Item, now: float) -> None:
-        """Process the MEMBER record of a host that was shut out, overriding its local state of "left"."""
+        """Process the MEMBER record of a newly admitted host, which counted as "left" until now."""
         if (member := self.members.get(item.id)) is not None and member.state is State.LEFT:
             member.version = member.version._replace(incarnation=-1)
         self.observe(item, now)
 
     def raise_incarnation(self, at_least: int, now: float) -> None:
-        """Raise this host's incarnation above ``at_least``, which a peer has on record, if that is higher."""
+        """If a peer knows this host at a higher incarnation (``at_least``), raise this host's above it."""
         self._woke(now)
         self._answer(self._own.known_at(at_least, now), at_least)
 

@@ -4,7 +4,7 @@ A score of 0 is healthy. Probe periods, timeouts and the duration of new suspici
 score plus 1.
 """
 
-HEALTH_MAX = 8  # the worst score (S in Lifeguard); probe periods and timeouts are multiplied by score + 1
+HEALTH_MAX = 8  # the worst score (S in Lifeguard)
 
 PROBE_OK = -1
 SELF_REFUTED = 1  # penalty for refuting a suspicion: other hosts could not reach this one in time
@@ -13,7 +13,7 @@ PAUSED = 1
 
 
 class Health:
-    """The score, 0..HEALTH_MAX."""
+    """This host's health score, from 0 (healthy) to HEALTH_MAX."""
 
     score = 0
 

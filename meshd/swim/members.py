@@ -92,7 +92,7 @@ class Member(msgspec.Struct, eq=False):
 
 
 def obeyed(item: Item) -> bool:
-    """Return whether a MEMBER record is plausible. Never store one that is not: it may be irrefutable."""
+    """Return whether a MEMBER record is valid. Never store an invalid one: its host could not refute it."""
     return (
         item.kind == Kind.MEMBER
         and item.version.incarnation <= INCARNATION_MAX

@@ -75,7 +75,7 @@ class Others:
             self._out.events.append(events.WildClaim(claim.accused, claim.incarnation))
             return
         if held is None or claim.incarnation > held.incarnation:
-            # Store the "alive" record that the suspicion implies, because this host missed it.
+            # This host missed the accused's "alive" record at this incarnation. Build it from the suspicion.
             self._out.items.append(premise)
             self.take(premise, now)
             held = self._roster.members[claim.accused]

@@ -17,8 +17,8 @@ from meshd.model import HostId, Item, Kind, MemberFacts, Rank, SessionId, Versio
 # The minimum interval between refutations of a clone (another process with this host's identity). Without it,
 # the two would refute each other at line rate.
 CLONE_REFUTE_S = 1.0
-# A host that has to refute this many incarnations higher than its own suspects a clone, and rate-limits its
-# refutations. Leftovers of its own earlier run (after a rollback of clock and disk) need only one or two.
+# After refuting this many claims with a higher incarnation than its own, a host suspects a clone and limits
+# its refutations. Claims from its own earlier run (after a rollback of clock and disk) need only one or two.
 CLONE_OUTBIDS = 3
 
 NEWCOMER_S = 60.0
@@ -29,10 +29,11 @@ each has its own state by then, so the operator has to choose which one stays.
 """
 
 LEAP, ANSWERS_WITHIN = 1_000_000, 16
-"""How a host whose address has just changed tests whether a higher claim to its identity is from a clone.
+"""The test for a running clone, used by a host that has just changed its address.
 
-It raises its incarnation by LEAP above the claim's. A running clone refutes that with an incarnation at most
-ANSWERS_WITHIN higher still. Leftover claims from this host's own earlier runs are never that high.
+On seeing a higher claim to its identity, the host raises its incarnation to LEAP above that claim's. A
+running clone refutes that with an incarnation at most ANSWERS_WITHIN higher still. Leftover claims from this
+host's own earlier runs are never that high.
 """
 
 CLONE_QUIET_S = 60.0
@@ -45,7 +46,7 @@ class Answer(enum.Enum):
     STALE = enum.auto()  # ignored: it is older than this host's record, or refutations are rate-limited
     WILD = enum.auto()  # ignored: its incarnation is too high to refute
     OUTBID = enum.auto()  # answered with a higher incarnation
-    REFUTED = enum.auto()  # answered with a higher incarnation; it said this host is suspect, failed or left
+    REFUTED = enum.auto()  # like OUTBID, for a claim that this host is suspect, failed or left
     CLONED = enum.auto()  # the first claim from another process with this identity
     YIELDED = enum.auto()  # the claim is from a running clone that had this identity first
 
@@ -58,7 +59,7 @@ class OwnClaim:
         self._facts = facts
         self._past: set[SessionId] = set()
         self._cloned = False
-        self._outbids = 0  # how often the incarnation was raised above one that this run never announced
+        self._outbids = 0  # how many claims had a higher incarnation than this host's own
         self._may_outbid_at = 0.0
         self._newcomer_until = -math.inf
         self._leapt = False
@@ -156,8 +157,9 @@ class OwnClaim:
         """Raise the incarnation above ``incarnation``. Returns False if CLONE_REFUTE_S forbids that for now.
 
         A clone is recognised by the session in its MEMBER record, but pings and acks report only its
-        incarnation. If this host always outbid those reports at once, that record would arrive outdated and
-        be ignored. So the rate limit also applies after CLONE_OUTBIDS raises.
+        incarnation. If this host always refuted those reports at once, the clone's record would be outdated
+        on arrival, and be ignored. So after CLONE_OUTBIDS raises, the rate limit applies even if no clone is
+        known.
         """
         self._outbids += incarnation > self.incarnation
         if self._cloned or self._outbids >= CLONE_OUTBIDS:

@@ -25,7 +25,7 @@ PROBE_TIMEOUT_S = 0.3  # timeout for a direct ping; a LAN answers within 1 ms un
 # How many hosts are asked to ping an unresponsive target (k in SWIM 3.1; Lifeguard's value).
 INDIRECT_PROBES = 3
 # Extra UDP pings to a target that answered only over TCP, to tell blocked UDP from packet loss. With 10 %
-# loss each way, all pings fail 1 time in 20,000.
+# loss each way, the chance that all pings are lost is 1 in 20,000.
 DEGRADED_PINGS = 5
 DEGRADED_PING_S = 0.1  # interval between the extra pings, so that one full buffer cannot drop them all
 RETRY_FAILED_PER_S = 1.0  # how often the cluster as a whole pings each failed member, indefinitely
@@ -74,7 +74,7 @@ class Prober:
         probe = self._round
         if probe is None or (probe.target, probe.nonce) != (sender, nonce):
             return False
-        # After a TCP answer several pings share the nonce, so the round-trip time would be ambiguous.
+        # Once the target has answered over TCP, several UDP pings share one nonce, so skip the RTT sample.
         direct_ack(self._roster.members[sender], None if probe.streamed else probe.sent, now, self._out)
         probe.direct, probe.again_at = True, math.inf
         self._succeed(probe)

@@ -46,7 +46,7 @@ class Suspicion(msgspec.Struct, eq=False):
     accusers: set[HostId] = set()
 
     def accuse(self, accuser: HostId, k: int) -> bool:
-        """Add an accuser. Returns True if it is new and among the first ``k`` + 1, so worth gossiping."""
+        """Add an accuser. Return whether to gossip its accusation: only the first ``k`` + 1 are gossiped."""
         if accuser in self.accusers:
             return False
         self.accusers.add(accuser)
@@ -78,7 +78,7 @@ class Suspicions:
             self._first = None
 
     def changed(self) -> None:
-        """Drop the cached deadline: an accuser was added."""
+        """Drop the cached deadline. Call this after adding an accuser, which shortens a suspicion."""
         self._first = None
 
     def push_back(self, by_s: float) -> None:

@@ -152,7 +152,6 @@ def _block_answer(raw: tuple[Any, ...], shape: type) -> Message:
 
 
 def _items(raw: Any, most: int) -> tuple[Item, ...]:
-    """Decode and validate an array of records."""
     if type(raw) is not tuple or len(raw) > most:
         raise WireError("bad-message", "items")
     return tuple([item_from(each, local=False) for each in raw])

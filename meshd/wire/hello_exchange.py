@@ -60,7 +60,7 @@ class HelloExchange:
         self._session_tag = source[TAG_SIZE:]
         self._binding = host + session
         self._questions: OrderedDict[bytes, float] = OrderedDict()  # unanswered challenge -> time sent
-        self._unread = Window()  # counters of our datagrams that peers answered with WHO, to detect replays
+        self._unread = Window()  # the datagram counters that WHOs have quoted, to reject a replayed WHO
         self._whos = TokenBucket(WHO_PER_S)
         self._hellos = TokenBucket(HELLO_PER_S)
         # HELLO_ACKs and WHOs have their own rate limit, so that a flood of HELLOs does not block them.
@@ -160,7 +160,6 @@ class HelloExchange:
         now: float,
         binding: bytes = b"",
     ) -> tuple[RingKey, bytes]:
-        """Verify a greeting; return its ring key and its body."""
         if datagram[4:8] != destination:
             raise WireError("not-for-me")
         key = ring.key_of(datagram)

@@ -67,7 +67,7 @@ _RECORD_FIELDS: Final = len(_Record.__struct_fields__)
 
 
 def is_ip(packed: bytes) -> bool:
-    """Return whether this is the size of an IPv4 or an IPv6 address."""
+    """Return whether ``packed`` has the length of an IPv4 or IPv6 address."""
     return len(packed) == 4 or len(packed) == 16
 
 
@@ -123,7 +123,7 @@ def encode_item(item: Item) -> bytes:
 
 
 def decode_item(data: bytes, *, local: bool = False) -> Item:
-    """Decode one record. Raises WireError, also for host-local kinds unless ``local`` is set."""
+    """Decode one record. Raises WireError if it is invalid, or of a host-local kind without ``local``."""
     return item_from(unpack(data), local=local)
 
 

@@ -19,7 +19,7 @@ ROOM_BYTES = ITEM_MAX_BYTES - 512  # space for a Roll's ``after``, ``hosts`` and
 
 
 class Keys(NamedTuple):
-    """A host's two public keys, as in MemberFacts; or their hashes."""
+    """A host's public host key and signing key, or the hashes of both."""
 
     key: bytes
     signer: bytes

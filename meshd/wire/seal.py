@@ -88,7 +88,7 @@ class Sealer:
         self.keyring = self._keyring
 
     def learn(self, host: HostId, session: SessionId) -> bool:
-        """Make ``session`` the current one of ``host``, after its member record or a TCP handshake named it.
+        """Make ``session``, which comes from ``host``'s member record, the current session of that host.
 
         The previous session is never accepted again. Returns whether ``session`` is now current.
         """
@@ -151,7 +151,7 @@ class Sealer:
         if datagram[0] != VERSION:
             raise WireError("version")
         if len(datagram) > (MTU_PROBE_MAX_BYTES if datagram[1] == _DATA else DATAGRAM_MAX_BYTES):
-            # A large DATA datagram gets through, since it may be an MTU probe. The caller checks that.
+            # The limit is higher for DATA, which may be an MTU probe. The caller checks that it is one.
             raise WireError("long")
         if datagram[1] != _DATA:
             return self._greeter.open(self._keyring, datagram, source, now, self._counter)
@@ -190,7 +190,7 @@ class Sealer:
         return self._aeads[pair]
 
     def _stranger(self, datagram: bytes, now: float) -> WireError:
-        """Build the error for a datagram from an unknown session, with a WHO for its sender."""
+        """Build the error for a datagram from an unknown session. The error's answer requests a HELLO."""
         key = self._keyring.key_of(datagram)
         if self._sessions.is_retired(datagram[SOURCE]):
             return WireError("retired-session")

@@ -29,7 +29,7 @@ class Peer:
         self.session = session
         self.source = source_tags(session)  # the header bytes that identify this session's datagrams
         self.destination = self.source[:TAG_SIZE]
-        self.binding = host + session  # associated data for each datagram that is sent to this peer
+        self.binding = host + session  # authenticated, but not sent, with each datagram to this peer
         self.window = Window()
         self.ring_key = -1  # the id of the ring key that encrypted this peer's last datagram
 
@@ -39,7 +39,7 @@ class Sessions:
 
     def __init__(self, me: HostId) -> None:
         self._me = me
-        self._by_source: dict[bytes, Peer] = {}  # the sessions whose datagrams are accepted, by header tags
+        self._by_source: dict[bytes, Peer] = {}  # the accepted sessions, by ``Peer.source``
         self._current: dict[HostId, Peer] = {}
         self._candidates: OrderedDict[bytes, Peer] = OrderedDict()
         self._retired: OrderedDict[bytes, None] = OrderedDict()
@@ -47,7 +47,7 @@ class Sessions:
         """Hosts whose sessions are never accepted."""
 
     def find(self, source: bytes) -> Peer | None:
-        """Return the session with these header tags, or None if its datagrams are not accepted."""
+        """Return the session that a header's ``source`` bytes identify, or None if it is not accepted."""
         return self._by_source.get(source)
 
     def current(self, host: HostId) -> Peer | None:
@@ -59,7 +59,7 @@ class Sessions:
         return self._current.get(peer.host) is peer
 
     def is_retired(self, source: bytes) -> bool:
-        """Return whether the session with these tags was replaced."""
+        """Return whether a header's ``source`` bytes identify a session that a newer one has replaced."""
         return source in self._retired
 
     def learn(self, host: HostId, session: SessionId) -> bool:

@@ -70,7 +70,7 @@ class Channel:
         self._handshake = handshake
         self._in = bytearray()
         self._out = bytearray(first)
-        self._blob = bytearray()  # parts of the blob that is coming in
+        self._blob = bytearray()  # the parts of an incomplete message array received so far
         self._waiting: list[bytes] = []  # frames to be sent once ``established``
         self._peer: HostId | None = None
         self._sends: _Direction | None = None
@@ -149,7 +149,7 @@ class Channel:
 
     # --- receiving --------------------------------------------------------------------------------------
     def receive(self, data: bytes) -> list[bytes]:
-        """Process received bytes and return the complete blobs. Raises WireError, which is final."""
+        """Process received bytes and return the complete blobs. After a WireError, the stream is unusable."""
         if self._broken:
             raise WireError("broken")
         try:

@@ -50,7 +50,7 @@ class NeedBlock(Unavailable):
         # The hosts to ask for a block, most free addresses first. Never empty; excludes hosts already tried.
         self.owners = owners
         self.exact = exact  # the specific index that is needed, or None
-        self.size = size  # the block size to request
+        self.size = size
 
 
 class Full(Unavailable):
@@ -68,8 +68,8 @@ class FreeSpace(msgspec.Struct, frozen=True):
     """One host's free indices in the range from which addresses are allocated automatically."""
 
     owner: HostId
-    free: int  # the number of free indices
-    givable: int  # free indices in blocks that have been transferred fewer than GRANT_DEPTH_MAX times
+    free: int
+    givable: int  # the free indices that it may still grant: those with under GRANT_DEPTH_MAX transfers
 
 
 class BlockView(msgspec.Struct, frozen=True):
@@ -204,7 +204,7 @@ def _unowned(
 
 
 def _never_used(space: IndexSpace, owned: list[Block], use: NetworkUse) -> int | None:
-    """Find the lowest index that was never used, preferring blocks that cannot be granted onwards."""
+    """Find a never used index. Blocks with the most transfers come first, as others are easier to pass on."""
     for block in sorted(owned, key=lambda block: (-block.depth, block.start)):
         for index in range(*space.auto_part(block.start, block.end)):
             if index not in use.holders and index not in use.released and _choosable(space, index):
@@ -230,7 +230,6 @@ def _least_recently_released(space: IndexSpace, owned: list[Block], use: Network
 
 
 def _back(name: str) -> str:
-    """Return the text that follows "bring" in a hint about an unreachable host."""
     return f"{name} back; if it is off for good: {shell.forget(name)}"
 
 
@@ -270,8 +269,7 @@ def holdings(space: IndexSpace, book: GrantBook, usage: Usage) -> list[FreeSpace
 
 def _free(space: IndexSpace, used: Sequence[int], start: int, end: int) -> int:
     """Count usable indices of a range that no endpoint has."""
-    # An address that ends in .0 is not ``usable``, but can be in use on request. So the result could be
-    # negative.
+    # The difference can be negative: ``usable`` omits addresses ending in .0, but ``used`` may list them.
     return max(0, space.usable(start, end) - count(used, start, end))
 
 

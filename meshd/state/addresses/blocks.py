@@ -25,7 +25,7 @@ BLOCK_MAX_FIRST = 64  # the first requested block has min(64, pool / (8 * live h
 
 
 class _Choice(msgspec.Struct, frozen=True):
-    """A candidate block to grant, cut from a run of ``gap`` free indices in the owned block ``leaf``."""
+    """A candidate block to grant. It lies in this host's block ``leaf``, in a run of ``gap`` free indices."""
 
     start: int
     size: int
@@ -124,7 +124,7 @@ def transfer(
         start, end = grant.start, grant.start + grant.size
         usable = grant.size > 1 and space.usable(*space.auto_part(start, end))
         if usable and not any(start <= index < end for index in busy):
-            return [grant_item(grant)]  # it is entirely unused, so it probably never arrived
+            return [grant_item(grant)]  # ``to`` uses none of it, so it probably never got this grant
     barriers = sorted({*busy, *space.reserved})
     free: list[tuple[Block, int, int]] = []
     waiting: list[Block] = []
@@ -174,7 +174,11 @@ def _exactly(
     busy: Collection[int],
     alive: Collection[HostId],
 ) -> Item:
-    """Grant exactly ``[start, end)``. An address at the transfer limit goes to an earlier owner instead."""
+    """Create the grant of exactly ``[start, end)`` to the host ``to``.
+
+    A single address that has already been transferred GRANT_DEPTH_MAX times is granted back to a live earlier
+    owner instead, and ``to`` must ask that host for it.
+    """
     what = space.text(start) if end - start == 1 else f"{space.text(start)} to {space.text(end - 1)}"
     for grant in _repeatable(book, space, me, to):
         if (grant.start, grant.start + grant.size) == (start, end):

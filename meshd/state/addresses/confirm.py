@@ -6,8 +6,6 @@ other members first (node/takeover.py, node/freshness.py). Earlier versions do n
 
 They rely on *confirmers*, the hosts that could inherit the block. The new owner uses a block only after all
 confirmers have the grant on disk. A confirmer that has seen a conflicting grant does not answer.
-
-This module does not send the requests itself.
 """
 
 import math
@@ -24,8 +22,7 @@ from meshd.swim.members import Member
 def excused(members: Collection[Member], gone: Collection[HostId]) -> set[HostId]:
     """Return the hosts whose confirmation is not needed.
 
-    While any member runs an earlier version, these are only the hosts in ``gone``. Otherwise they are all
-    hosts.
+    That is every host, unless a member runs an earlier version. Then it is only the hosts in ``gone``.
     """
     if capabilities.lacking("grants", members, gone):
         return {*gone}
@@ -67,7 +64,7 @@ class Confirming:
             self._heard.setdefault(key, set())
 
     def follow(self, key: GrantId) -> None:
-        """Like ``watch``, for a grant that splits an index (singles.py) and so belongs to no host."""
+        """Start tracking an unconfirmed grant that no host owns, because it splits an index (singles.py)."""
         if self._book.grant(key) is not None and not self._book.valid(key):
             self._heard.setdefault(key, set())
 

@@ -95,9 +95,9 @@ class _AddressSpace:
         # Grant -> its block's owners so far, creator first.
         self.chain: dict[GrantId, tuple[HostId, ...]] = {}
         self.namings: list[GrantId] = []  # grants that appoint successors, in order
-        self.successors: tuple[HostId, ...] = ()  # the hosts that ``namings`` appoint
+        self.successors: tuple[HostId, ...] = ()  # the hosts appointed to inherit a forgotten host's blocks
         self.contradicted = False
-        self.owned: dict[HostId, list[Block]] = {}  # caches GrantBook.owned
+        self.owned: dict[HostId, list[Block]] = {}  # cached results of GrantBook.owned
         # The network's first grant and the grants that add subnets, each with its position in that sequence.
         self.roots: dict[GrantId, int] = {}
 
@@ -123,7 +123,7 @@ class _AddressSpace:
             self._move(grant, Block(grant.start, grant.size, key, len(self.chain[key]) - 1))
 
     def _move(self, grant: Grant, moved: Block) -> None:
-        """Move a block from the donor's cached list to the new owner's. Recomputing both would be slow."""
+        """Update the cached block lists of a grant's donor and new owner. Rebuilding them would be slow."""
         if grant.donor in self.owned:
             self.owned[grant.donor] = [
                 Block(start, end - start, old.grant, old.depth)
@@ -138,7 +138,7 @@ class _AddressSpace:
             bisect.insort(self.owned[grant.owner], moved, key=lambda block: block.start)
 
     def bar(self, grant: Grant) -> None:
-        """Quarantine all of a grant's space."""
+        """Quarantine all of a grant's indices, so that no host allocates them."""
         self.contradicted = True
         self.spans.change(grant.start, grant.start + grant.size, lambda _: QUARANTINE)
         self.owned.clear()
@@ -164,7 +164,7 @@ class GrantBook:
         self.confirmed: set[GrantId] = set()
         """This host's grants that all confirmers have stored (state/addresses/confirm.py)."""
         self.provisional: set[GrantId] = set()
-        """Grants inherited from a forgotten host. They are used last, because that host may get them back."""
+        """Grants inherited from a forgotten host. They are used last, in case that removal is undone."""
 
     def __len__(self) -> int:
         return len(self._grants)

@@ -134,7 +134,7 @@ class IndexSpace(msgspec.Struct, frozen=True):
         return any(subnet.offset(index) % BARE[subnet.prefix.version] == 0 for subnet in self.subnets)
 
     def usable(self, start: int, end: int) -> int:
-        """Count the indices in ``[start, end)``, start <= end, that may be chosen for an endpoint."""
+        """Count the indices in ``[start, end)`` that may be chosen for an endpoint. Requires start <= end."""
         kept = self.reserved[bisect_left(self.reserved, start) : bisect_left(self.reserved, end)]
         alike = 0
         for number, subnet in enumerate(self.subnets):
@@ -208,7 +208,7 @@ class Layout(msgspec.Struct, frozen=True):
 
     @property
     def end(self) -> int:
-        """The first index after all spaces."""
+        """The first index after the network's last subnet."""
         return max(space.end for space in self.spaces)
 
     @property
@@ -217,7 +217,7 @@ class Layout(msgspec.Struct, frozen=True):
         return ", ".join(str(subnet.prefix) for subnet in self.subnets)
 
     def space_at(self, index: int) -> IndexSpace | None:
-        """Return the space that contains an index, or None."""
+        """Return the range of indices that contains ``index``, or None."""
         return next((space for space in self.spaces if space.start <= index < space.end), None)
 
     def _subnet_of(self, address: Ip) -> PlacedSubnet:
@@ -301,7 +301,7 @@ def parse_address(ip: str | bytes, what: str = "") -> Ip:
 
 
 def room(prefix: Prefix, *, alone: bool) -> int:
-    """Return the number of indices in a subnet's space.
+    """Return how many indices a subnet provides.
 
     An IPv6 subnet that is ``alone``, not paired with an IPv4 subnet, has at most 2**V6_INDEX_BITS indices.
     """

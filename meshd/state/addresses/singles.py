@@ -32,7 +32,7 @@ class Allotted(msgspec.Struct, frozen=True):
 
     index: int
     ips: tuple[bytes, ...]
-    apart: tuple[int, ...] = ()  # each address's own index (``number``), if they do not all have ``index``
+    apart: tuple[int, ...] = ()  # the index of each address in ``ips``; empty if all of them have ``index``
 
 
 class SingleSpace(IndexSpace, frozen=True):
@@ -100,7 +100,7 @@ def known_by(endpoint: Endpoint | Allotted) -> int:
 
 
 def filed(network: NetworkId, known: int) -> tuple[NetworkId, int]:
-    """Convert a result of ``known_by`` to the (network id, index) under which its usage is tracked."""
+    """Return the (network id, index) under which Usage tracks the number in an endpoint's tombstone."""
     return (network, known) if known < BEYOND else (singles_of(network), known - BEYOND)
 
 
@@ -118,13 +118,16 @@ def root(book: GrantBook, network: NetworkId) -> Item | None:
 
 
 def split_grant(book: GrantBook, network: NetworkId, index: int) -> GrantId | None:
-    """Return the grant that split an index into separately allocated addresses, or None."""
+    """Return the grant that made an index's IPv4 and IPv6 addresses separately allocatable, or None."""
     found = book.block_of(network, index)
     return found[1].grant if found is not None and found[0] == singles_of(network) else None
 
 
 def split(book: GrantBook, network: NetworkId, index: int, me: HostId) -> Item:
-    """Create the grant that splits an unused index of ``me`` into separately allocated addresses."""
+    """Create the grant after which the IPv4 and IPv6 addresses of an index are allocated separately.
+
+    It transfers the index from its owner ``me`` to a pseudo host (``singles_of``), which never allocates it.
+    """
     owner, leaf = book.block_of(network, index) or (None, None)
     if leaf is None or owner != me:
         raise ValueError("only the owner of an index can split it")

@@ -51,7 +51,7 @@ def naming(
     owner, first = book.block_of(network, 0) or (None, None)
     if first is None or owner != me or not book.valid(first.grant):
         return None
-    # This scans all hosts, so it comes last: the function runs for every network every few seconds.
+    # This function runs for every network every few seconds, so the costly scan of all hosts comes last.
     others = {*hosts} - there - {*gone, me}
     if not others:
         return None
@@ -97,5 +97,5 @@ def successor_of_forgotten(book: GrantBook, key: bytes, forgotten: Collection[Ho
 def successor_of_leaving(
     book: GrantBook, key: bytes, me: HostId, alive: Collection[HostId], others: Iterable[HostId]
 ) -> HostId | None:
-    """Return the heir of a leaving host's grant: the first live host from ``line``, or else ``others``."""
+    """Return a live heir for a leaving host's block: an earlier owner, a successor or one of ``others``."""
     return next((host for host in [*line(book, key), *others] if host != me and host in alive), None)

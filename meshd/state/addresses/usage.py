@@ -146,7 +146,7 @@ class Usage:
             self.reserve(network, index, taker)
 
     def keep(self, endpoint: EndpointId, body: Endpoint) -> None:
-        """Keep an endpoint's indices marked as used although its record is void."""
+        """Keep a running endpoint's indices marked as used after the store has dropped its record as void."""
         self._move(endpoint, places(body), 0.0)
 
     def unreserve(self, endpoint: EndpointId) -> None:
@@ -170,7 +170,7 @@ class Usage:
         return any(place[0] == network for place in self._where.get(endpoint, ()))
 
     def rest(self, network: NetworkId, index: int, now: float) -> None:
-        """Record that an index was released now, which delays its reuse. Services' indices use this too."""
+        """Record that an endpoint or a service has just released an index, which delays its reuse."""
         self._networks[network].released[index] = now
 
     def _move(self, endpoint: EndpointId, to: tuple[Place, ...], now: float) -> None:

@@ -29,7 +29,9 @@ enough to reach that far, as a /64 is.
 
 V6_START = 1 << 60
 V6_CHUNK_BITS = 24
-"""An IPv6 subnet added on its own gets one of 2**32 index ranges above V6_START, by hash of its address."""
+"""An IPv6 subnet added without an IPv4 one gets a range of 2**24 indices above V6_START. A hash of its
+address selects one of 2**32 such ranges.
+"""
 
 
 def with_opened(network: Network, opened: Iterable[Grant]) -> Network:

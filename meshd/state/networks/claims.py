@@ -1,7 +1,4 @@
-"""Indexes the names, VNIs, parents and subnets that existing networks use.
-
-With the index, creating a network stays fast even if thousands exist.
-"""
+"""Indexes the names, VNIs, parents and subnets in use, so that creating a network needs no scan."""
 
 from collections.abc import Hashable, Iterable, Iterator
 
@@ -62,7 +59,7 @@ class Claims(IndexedDict[NetworkId, Network]):
         return [("name", value.name), ("vni", value.vni), ("parent", parent_of(value))]
 
     def _filing(self, network: Network) -> Iterator[tuple[Prefixes, UsedPrefix]]:
-        """Yield (prefix set, subnet) for every set in which one of the network's subnets must be listed."""
+        """Yield each of the network's subnets, paired with each set of used prefixes that must contain it."""
         lan = own_lan(network.driver, parent_of(network), host_access=network.host_access)
         sets = [self._routed] if lan is None else [self._on_lans, self._on_lan.setdefault(lan, Prefixes())]
         for subnet in network.subnets:

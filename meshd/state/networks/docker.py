@@ -37,7 +37,7 @@ class CreateArguments(msgspec.Struct, frozen=True):
 
 
 LABEL = "com.docker.network.id"
-"""The label of a network created through Docker. Its value is the network's id in the creating engine."""
+"""The label of a network made by `docker network create`. Its value is that Docker engine's id for it."""
 
 
 def filed_under(docker_id: str) -> bytes:

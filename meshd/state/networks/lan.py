@@ -22,7 +22,7 @@ IPVLAN_HOST_ACCESS = "ipvlan-host-access"
 """The daemon adds this option to ipvlan networks with --host-access, so that older versions refuse them."""
 
 SHIM_MODES = ("bridge", "vepa", *MODES["ipvlan"])
-"""Modes in which the host's own device can reach the endpoints on the same parent.
+"""Modes in which the host can reach the endpoints through a macvlan or ipvlan device on the same parent.
 
 The frames are delivered either by the kernel or by a switch that reflects them.
 """
@@ -62,7 +62,7 @@ def parent_of(network: Network) -> str | None:
 
 
 def own_lan(driver: str, parent: str | None, *, host_access: bool) -> str | None:
-    """Return the parent interface on which a network's subnet must be unique. Other LANs may reuse it.
+    """Return the parent interface if the subnet need only be unique among the networks on that parent.
 
     Returns None if the subnet must be unique among all networks: when each host chooses its own parent, or
     when hosts have routes to the network's addresses.

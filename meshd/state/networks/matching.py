@@ -54,7 +54,7 @@ def differences(network: Network, request: NetworkRequest) -> list[str]:
 
 
 def _with(there: list[str], asked: list[str]) -> tuple[list[str], list[str]]:
-    """Return (actual, requested) values to compare. They are equal if ``there`` contains all of ``asked``."""
+    """Return (actual, requested) for comparison. Extra values in ``there`` do not count as a difference."""
     return (there, there) if {*asked} <= {*there} else (there, asked)
 
 

@@ -113,7 +113,7 @@ def _choose(
 def _locate(
     pools: Sequence[Prefix], lengths: Sequence[int], counts: Sequence[int], at: int
 ) -> tuple[Prefix, int, int, int]:
-    """Find subnet number ``at`` across all pools. Returns (pool, prefix length, offset, subnets left)."""
+    """Find the ``at``-th subnet. Returns its pool, prefix length, position there, and subnets remaining."""
     for pool, size, candidates in zip(pools, lengths, counts, strict=True):
         if at < candidates:
             return pool, size, at, candidates - at

@@ -180,14 +180,14 @@ def plan_network(
 
 
 def needs_broadcast(options: Mapping[str, str]) -> bool:
-    """Return whether the options imply --broadcast, as gratuitous ARP and router advertisements need it."""
+    """Return whether the options need --broadcast: they use virtual addresses or router advertisements."""
     return vips.OPTION in options or allowed.ADVERTISING in allowed.allowed(options)
 
 
 def taken_prefixes(
     networks: Claims, hosts: Iterable[HostFacts], routes: Sequence[str] = (), lan: str | None = None
 ) -> list[Prefixes]:
-    """Return the prefixes that a new subnet must not overlap. ``lan`` comes from lan.own_lan."""
+    """Return the prefixes that a new subnet must not overlap. See Claims.prefixes for ``lan``."""
     routed = [taken for facts in hosts for taken in routes_taken(facts.routes, facts.name)]
     return [*networks.prefixes(lan), Prefixes([*routed, *routes_taken(routes, "this host")])]
 
@@ -342,7 +342,6 @@ def _check_name(name: str, networks: Claims, *, builtin: bool) -> None:
 
 
 def _check_options(options: Mapping[str, str], driver: str) -> None:
-    """Refuse unknown options and values, instead of ignoring them."""
     known = {key: of.values for key, of in OPTIONS.items() if not of.drivers or driver in of.drivers}
     for key, value in options.items():
         if key not in known:

@@ -14,7 +14,7 @@ from meshd.model import HostId, Item, Network
 
 
 def reverted(versions: Sequence[Item], counts: Callable[[Item], bool], writer: HostId) -> Item | None:
-    """Return a new version of a network's record that undoes each update for which ``counts`` is false.
+    """Return a network's record with its invalid updates undone. ``counts`` tells whether a version is valid.
 
     ``versions`` runs from the oldest to the current one. Returns None if there is nothing to undo.
     """
@@ -33,7 +33,7 @@ def reverted(versions: Sequence[Item], counts: Callable[[Item], bool], writer: H
 
 
 def _undo(present: dict[str, Any], before: dict[str, Any], after: dict[str, Any]) -> dict[str, Any]:
-    """Return ``present`` with each value that still equals ``after``'s reset to its value in ``before``."""
+    """Undo the update from ``before`` to ``after`` in ``present``, except in fields that changed later."""
     result = {}
     for key in {**present, **before}:
         value = present.get(key)

@@ -56,7 +56,7 @@ def check(options: Mapping[str, str], subnets: Iterable[str], *, internal: bool)
 
 
 def part_of_a_lan(facts: HostFacts, subnets: Sequence[Prefix], asked: frozenset[int]) -> HostFacts:
-    """Return a host's facts without its routes to prefixes that contain a subnet with ``--opt routed``.
+    """Return a host's facts, omitting each route whose prefix contains one of the routed ``subnets``.
 
     A routed subnet is often carved out of the LAN's prefix. It does not conflict with the route to the LAN,
     because the longer prefix wins.

@@ -186,7 +186,6 @@ def _place(prefixes: Sequence[Prefix]) -> list[PlacedSubnet]:
 
 
 def _address(text: str, prefixes: Sequence[Prefix], what: str) -> tuple[Ip, Prefix]:
-    """Parse an address, and return it with its subnet. Raises BadRequest."""
     address = parse_address(text, f"{what} ")
     inside = next((p for p in prefixes if address in p), None)
     if inside is None:
