@@ -43,8 +43,7 @@ ARRAY_MAX = 1024  # maximum length of any array in a message, such as keys or pu
 
 # --- state and addresses (state/) -------------------------------------------------------------------------
 BLOCK_SHARE = 8
-# How often a request to store a grant is repeated until the confirming host answers. That is enough for a few
-# round trips and two fdatasyncs.
+# The interval for resending a grant to its confirmer. It allows for a few round trips and two fdatasyncs.
 HOLD_RETRY_S = 0.5
 # The maximum number of grants in one request to a confirmer. Each grant's record adds 150 bytes.
 HOLD_IDS_MAX = 16
@@ -53,8 +52,8 @@ BLOCK_ASK_TIMEOUT_S = 2.0
 # The most times in a row that an address block can be passed on. A network's first grant has depth 0, and
 # each transfer adds 1.
 GRANT_DEPTH_MAX = 2
-# The higher limit for a grant of just one address. At GRANT_DEPTH_MAX, an address normally goes back to an
-# earlier owner, but all of those may have left.
+# The same limit for a grant of one address. An address that has reached GRANT_DEPTH_MAX is normally returned
+# to an earlier owner, but if all of those have left, it must still be possible to pass it on.
 GRANT_DEPTH_MAX_ONE = 64
 # A host discards its endpoint tombstones (by raising its floor) once it has more than this many and they
 # outnumber its live endpoints.

@@ -68,8 +68,8 @@ SWITCH_INTERVAL_S = 0.001
 
 M_MMAP_THRESHOLD = -3  # mallopt(3)
 MAPPED_MIN_BYTES = 1024 * 1024
-"""Allocations of at least this size are returned to the system when freed. Unless the threshold is set, glibc
-raises it as such blocks are freed, and would keep the 50 MB used to compare 100,000 endpoints' entries.
+"""Allocations of at least this size are returned to the system when freed. By default glibc raises this
+threshold by itself, and would then keep the 50 MB that a comparison of 100,000 endpoints uses.
 """
 
 
@@ -167,7 +167,7 @@ async def _serve(cluster: Cluster, facts: HostFacts, passed: PassedSockets, watc
         await _until_stopped(cluster)
         notify("STOPPING=1")
         await api.stop()
-        await ports.stop(cluster)  # stop the API first, since a request could still add a NIC to a bridge
+        await ports.stop(cluster)  # after the API has stopped, so that no request can add another port
         if plugin is not None:
             await plugin.stop()
         await cni_server.stop()

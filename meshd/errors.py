@@ -1,8 +1,7 @@
 """meshd's exception classes, organised by who is at fault.
 
-An error's class says who is at fault. Its ``what`` states the problem and what was left unchanged, and its
-``hint`` says what to do next. The classes know nothing of HTTP or exit codes; ``http/errors.py`` maps an
-error's ``code`` to an HTTP status.
+An error's ``what`` states the problem and what was left unchanged, and its ``hint`` says what to do next.
+http/errors.py maps its ``code`` to an HTTP status.
 """
 
 from collections.abc import Iterable, Sequence
@@ -19,7 +18,7 @@ class MeshdError(Exception):
     ) -> None:
         super().__init__(what)
         self.what = what  # a one-line description, without a trailing full stop
-        self.hint = hint  # the suggested next step, or ""
+        self.hint = hint
         self.lines = lines  # commands or configuration lines that are printed after the hint
         if code is not None:
             self.code = code
@@ -97,6 +96,6 @@ class KernelError(MeshdError):
     ) -> None:
         self.problem = f"{what}: {words}" if words else what  # ``what`` without the remedy
         super().__init__(f"{self.problem}; run: {remedy}" if remedy else self.problem, hint)
-        self.errno = errno  # positive
+        self.errno = errno  # a positive number, although netlink reports it as negative
         self.words = words  # the kernel's own error message (netlink extack), or strerror
         self.remedy = remedy  # the command that fixes the cause, or ""

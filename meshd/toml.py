@@ -12,8 +12,8 @@ SHOWN_CHARS = 20
 QUOTES = 'strings need straight quotes: name = "host1"; numbers, true and false need none'
 KEY_PARTS_MAX = 32  # parts of a dotted key; tomllib takes quadratic time, 2 s for 30,000 parts
 _PART = r"""[ \t]*(?:[\w-]+|"(?:[^"\\\n]|\\.)*"|'[^'\n]*')[ \t]*"""
-# The same limit for a dotted key after "{" or ",", as in an inline table. It is higher because the pattern
-# can also match a DNS name in a comment, and no DNS name has this many parts.
+# The limit on the parts of a dotted key in an inline table (after "{" or ","). The regular expression may
+# also match a DNS name in a comment, so this limit exceeds the number of labels that a DNS name can have.
 INLINE_PARTS_MAX = 128
 _TOO_DEEP = re.compile(
     rf"^[ \t]*+\[{{0,2}}(?:{_PART}\.){{{KEY_PARTS_MAX}}}|[{{,](?:{_PART}\.){{{INLINE_PARTS_MAX}}}",
@@ -39,8 +39,7 @@ def parse(text: str, source: str) -> dict[str, Any]:
         line = text.count("\n", 0, deep.start()) + 1
         raise ConfigError(f"{source}: line {line}: a key has more than {KEY_PARTS_MAX} parts")
     try:
-        # The added newline makes tomllib give a position for an error in the last line, not "at end of
-        # document".
+        # The added newline makes tomllib give the position of an error in the last line.
         return tomllib.loads(text + "\n")
     except (ValueError, RecursionError) as error:  # a number with thousands of digits also raises ValueError
         there = _there(text, str(error))

@@ -27,7 +27,7 @@ CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 KINDS = ("link", "addr", "route", "nexthop", "fdb", "neigh", "nft")
 """The kinds of kernel objects that can be repaired, as named in plan/changes/kinds.py."""
 REFUSED = "refused "
-"""The prefix of the keys in node.Node.counters that count refused messages. The rest is the reason."""
+"""Gossip counters (Node.counters) of refused messages have keys made of this prefix and the reason."""
 
 
 def load() -> None:

@@ -81,7 +81,7 @@ def _content(media_type: str, schema: Document) -> Document:
 
 
 def _portable(schema: Any) -> Any:
-    r"""Unwrap docstrings, and replace ``\A`` and ``\Z`` in patterns, which JSON Schema does not support."""
+    r"""Join each description into one line, and replace ``\A`` and ``\Z``, which JSON Schema lacks."""
     if isinstance(schema, list):
         return [_portable(each) for each in schema]
     if not isinstance(schema, dict):

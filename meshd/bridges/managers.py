@@ -47,10 +47,10 @@ def maker(bridge: str, root: Path | None = None) -> Owner | None:
 
 
 def _network_manager(card: Nic, root: Path) -> Owner | None:
-    """Return whether and how NetworkManager manages a device, as an Owner or None.
+    """Return an Owner if NetworkManager manages or watches a device, otherwise None.
 
-    If NetworkManager only watches a device that another program configured, it generates a profile named
-    after the device. Only root can read that file, so this function only checks that it exists.
+    For a device that it only watches, NetworkManager generates a profile named after the device. Only root
+    can read that file, so this function just checks that it exists.
     """
     found = managers.network_manager(_read(root / f"run/NetworkManager/devices/{card.index}"))
     if found is None:

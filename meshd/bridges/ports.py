@@ -29,7 +29,7 @@ from meshd.runtime.tables import Tables
 
 CONFIRM_S = 60.0
 CONFIRM_MIN_S = 1.0
-CONFIRM_MAX_S = 3600.0  # longer than anyone would wait at an unresponsive console
+CONFIRM_MAX_S = 3600.0  # the longest time for confirming a port; a locked-out operator would not wait longer
 DEADLINE_STEP_S = 10.0  # how often the deadline is checked, in case the host was suspended
 REVERT_RETRY_S = 1.0
 STOP_S = 5.0  # time limit for a rollback at shutdown; systemd gives a stopping daemon 10 s
@@ -365,9 +365,9 @@ async def _take_out(
 ) -> Sequence[KernelError]:
     """Take a NIC out of its bridge, delete the port's record, and return any errors from the kernel.
 
-    With ``strict``, the NIC is put back into the bridge if the kernel reports errors. An unconfirmed port
-    from an earlier boot needs no kernel change. Raises Unavailable or KernelError, after which the call can
-    be retried.
+    With ``strict``, the NIC is put back into the bridge if the kernel reports errors. If a reboot has already
+    undone an unconfirmed port, only its record is deleted. Raises Unavailable or KernelError, after which the
+    call can be retried.
     """
     bridge = cluster.bridges[bridge_id]
     left = tuple(other for other in bridge.ports if other.name != port.name)

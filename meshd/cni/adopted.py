@@ -24,7 +24,7 @@ def unclaimed(cluster: Cluster, config: Config) -> list[EndpointId]:
     endpoints, attachments = cluster.endpoints, cluster.attachments
     adopted = [
         id_
-        for id_ in cluster.locks.left  # a small set that includes all adopted endpoints
+        for id_ in cluster.locks.left  # faster than scanning all endpoints; it includes every adopted one
         if id_ in endpoints and id_ in attachments and is_recovered(attachments[id_])
     ]
     if not adopted:
@@ -39,8 +39,8 @@ def unclaimed(cluster: Cluster, config: Config) -> list[EndpointId]:
 async def in_use_since_start(cluster: Cluster) -> set[EndpointId]:
     """Return the endpoints whose records were loaded at start and whose containers are still running.
 
-    After a restore from a backup, such a record may name an old container while a newer one uses its device:
-    containers that request the same address get the same device name. Raises KernelError.
+    GC may have to spare these. A record restored from a backup can name an old container whose device name a
+    newer container now has, because it requested the same address. Raises KernelError.
     """
     inherited = cluster.part(Adoption).inherited
     same = {id_: at for id_, at in cluster.attachments.items() if inherited.get(id_) == at}

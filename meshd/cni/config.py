@@ -99,7 +99,7 @@ class RuntimeDns(msgspec.Struct, frozen=True):
 
 
 class Bandwidth(msgspec.Struct, frozen=True):
-    """Rates in bit/s, bursts in bits; 0: no limit. "ingress" is into the container."""
+    """Bandwidth limits: rates in bit/s and bursts in bits, or 0 for none. Ingress is into the container."""
 
     ingressrate: Annotated[int, msgspec.Meta(ge=0)] = 0
     ingressburst: Annotated[int, msgspec.Meta(ge=0)] = 0
@@ -281,8 +281,8 @@ def wish(
         "ips": tuple(dict.fromkeys(map(_address, ips))),  # `podman network reload` repeats addresses
         "mac": _either(runtime, said, "mac", str) or args.get("MAC") or None,
         "published": tuple(dict.fromkeys(ports)),
-        # "allow" relaxes the firewall, so only the operator's configuration may set it. A pod may control the
-        # runtime's arguments.
+        # "allow" relaxes the firewall, so read it only from the operator's file, never from arguments that a
+        # pod could set.
         "allow": config.raw.get("allow") or (),
         "labels": labels | (podman.labels if podman else {}),
     }
@@ -337,7 +337,6 @@ def _object(value: object, where: str) -> Mapping[str, Any]:
 
 
 def _either(first: Mapping[str, Any], second: Mapping[str, Any], key: str, form: Any) -> Any:
-    """Read ``key`` from runtimeConfig, else from args.cni."""
     for source, where in ((first, "runtimeConfig"), (second, "args.cni")):
         if source.get(key):
             return convert(source[key], form, f"{where}.{key}")

@@ -27,7 +27,7 @@ def labels_of(
         **with_prefix({each.key: each.value for each in task.labels.labels}, CONTAINER_PREFIX),
         **{each.key: each.value for each in listed},
     }
-    # Take the namespace and job labels only from the runtime, so that a workload cannot forge them.
+    # Drop any Kubernetes namespace or Nomad label that the workload chose itself: only the runtime sets them.
     found = {key: value for key, value in chosen.items() if key != POD_NAMESPACE and key not in NOMAD}
     found |= {key: args[name] for key, name in NOMAD.items() if args.get(name)}
     # Require the UID to recognise Kubernetes: podman 4 also sends a namespace, but no UID.

@@ -224,8 +224,7 @@ async def _add(cluster: Cluster, call: CniCall, config: Config) -> bytes:
     wanted, warnings = await check(asked.request), [*asked.warnings]
     requested, siblings = wanted.published, _siblings(cluster, owner, call.cookie)
     if requested and (why := publish.unfit(network)) is not None:
-        # Do not fail: podman requests the same ports on all of a container's networks, and another may
-        # publish them.
+        # Only warn: podman requests the ports on all of a container's networks, so another may publish them.
         warnings.append(f"ports are not published on this network: {why.what.removeprefix('published: ')}")
         requested = ()
     wanted = wanted._replace(
@@ -286,8 +285,8 @@ def _default_metric(found: Attached, asked: AddRequest) -> tuple[int | None, boo
     if podman is not None and podman.metric is not None:
         # at least 1, because the kernel turns an IPv6 metric of 0 into 1024
         return max(podman.metric, 1), False
-    # If this network cannot publish the ports, another network does. That one must have the preferred default
-    # route, so that replies leave through the interface on which the requests arrived.
+    # If this network cannot publish the requested ports, make its default route secondary. Replies must leave
+    # through the network that publishes them.
     ports_elsewhere = asked.request.published and publish.unfit(networks.facts(found.network))
     if ifname != routes.PRIMARY or ports_elsewhere:
         return routes.secondary_metric(ifname), False
@@ -328,8 +327,7 @@ def _plumbing(
         moved=bool(seen.ifindex or created_there),
     )  # fmt: skip
     steps += routes.delete_stale_rules(former, plumb.ways)
-    # A secondary interface always gets source routing, because another network may later add a preferred
-    # default route.
+    # Always give a secondary interface source routing: a preferred default route may be added later.
     ways = inside.ways_out(plumb.ifname, plumb.ways, ranked, seen, always=not is_way_out)
     # podman 4's bridge plugin adds a default route that beats ours at any metric, so force source routing.
     if not ways and asked.is_podman_4:
@@ -368,7 +366,7 @@ def _of_config(tables: Tables, config: Config) -> dict[tuple[str, str], Endpoint
 
 async def _collect(cluster: Cluster, _call: CniCall, config: Config) -> bytes:
     kept = await trio.to_thread.run_sync(parse.valid, config)  # in a thread: it may list 10,000 containers
-    # containers that the runtime still has, but whose records were lost
+    # If the runtime lists containers that have no record here, some records may be outdated (adopted.py).
     unknown = kept - _of_config(cluster, config).keys()
     spared = await adopted.in_use_since_start(cluster) if unknown else set()
     # Call _of_config again, because endpoints may have changed while the kernel was being queried.
@@ -441,7 +439,7 @@ def _differences(cluster: Cluster, call: CniCall, config: Config, id_: EndpointI
 
 
 ANY_ENDPOINT = Attachment("", 0, "", "", host_if="", peer_if="")
-"""A stand-in attachment with no devices, with which STATUS checks a network's shared kernel objects."""
+"""A placeholder without devices. STATUS passes it to find kernel errors that affect a whole network."""
 
 
 async def _status(cluster: Cluster, _call: CniCall, config: Config) -> bytes:

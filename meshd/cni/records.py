@@ -43,7 +43,7 @@ class CniCall(msgspec.Struct, frozen=True):
     # The pid of the executable, which waits inside the network namespace. It is 0 if the executable is in
     # another PID namespace than the daemon.
     pid: int = 0
-    looks: bool = False  # whether the executable offers to identify the sockets for ``sockets``
+    looks: bool = False  # whether the executable can be asked to fill in ``sockets`` (see ``whose``)
     sockets: Set[int] = frozenset()  # inodes of sockets by which the runtime reserves the container's ports
 
 

@@ -72,7 +72,7 @@ def result(config: Config, given: Configured) -> bytes:
     routes += [_route(route, with_priority=detailed) for route in given.routes]
     told = {**before, "cniVersion": config.version, "interfaces": interfaces, "ips": ips, "routes": routes}
     told["dns"] = before.get("dns") or dns
-    if mesos.KEY in (config.raw.get("args") or ()):  # Mesos reads only the legacy keys, whatever the version
+    if mesos.KEY in (config.raw.get("args") or ()):  # Mesos reads only `ip4` and `ip6`, in any CNI version
         told |= _by_family(given)
     return msgspec.json.encode(told) + b"\n"
 

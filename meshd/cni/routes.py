@@ -22,7 +22,7 @@ UNNUMBERED_RANKS = range(10_000, 20_000)
 
 
 def delete_stale_rules(before: Sequence[Way], after: Sequence[Way]) -> list[Step]:
-    """Return the steps that delete the policy rules of UDP ports that have moved to another interface."""
+    """Return the steps that delete routing rules for published UDP ports that moved to another interface."""
     kept = {(way.version, rule) for way in after for rule in way.rules}
     return [
         Step(True, "", pack_rule(RTM_DELRULE, way.version, rule), optional=True)
@@ -33,9 +33,9 @@ def delete_stale_rules(before: Sequence[Way], after: Sequence[Way]) -> list[Step
 
 
 def below_own_routes(ways: Sequence[Way]) -> list[Way]:
-    """Return the source routing without the rules (priority SERVERS) that override specific routes.
+    """Return ``ways`` without the routing rules (priority SERVERS) that override the main table's routes.
 
-    The remaining rules only override default routes, which is harmless if no second network is ever attached.
+    The other rules override only its default routes, which is harmless in a container with one network.
     """
     return [
         msgspec.structs.replace(way, rules=[rule for rule in way.rules if rule.priority != SERVERS])

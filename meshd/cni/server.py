@@ -16,7 +16,7 @@ from meshd.http.serving import ApiServer
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.watchdog import Loop
 
-CONNECTIONS = 512  # after a boot a runtime starts all its containers at once
+CONNECTIONS = 512  # connection limit; after a boot, a runtime starts all its containers at once
 
 CNI_SOCKET_NAME = "cni.sock"
 CNI_SOCKET_MODE = 0o600

@@ -3,7 +3,7 @@
 Docker sends a network's options only when it creates the network, so the mapping is stored on this host's
 disk. With ``-o network=NAME``, the Docker network maps to that network. Otherwise it maps to the network with
 the same subnets, which is created if no host has done so yet. If two hosts create such a network
-concurrently, both use the network with the lower id once they have heard of each other's.
+concurrently, both use the one with the lower id once gossip has spread the two records.
 
 This module never calls Docker, because Docker is blocked waiting for the answer.
 """
@@ -63,16 +63,15 @@ def bound(tables: Tables, docker_id: str) -> DockerNetwork | None:
 
 
 def _all_bound(tables: Tables) -> list[DockerNetwork]:
-    """Return this host's records of all Docker networks."""
     items = tables.store.live(Kind.DOCKER_NETWORK)
     return [item.body for item in items if isinstance(item.body, DockerNetwork)]
 
 
 def network_of(tables: Tables, docker_id: str) -> Item | None:
-    """Return the network that a Docker network maps to, or None if it must be recreated.
+    """Return the network that a Docker network maps to, or None if the caller must recreate it.
 
-    Only networks that were created for Docker are recreated. Raises NotFound if this host has no record of
-    the Docker network, or if a network chosen by name was removed.
+    None means that the network was created for Docker and has since been removed. Raises NotFound if this
+    host has no record of the Docker network, or if a network chosen with ``-o network=NAME`` was removed.
     """
     binding, short_id = bound(tables, docker_id), docker_id[:SHORT_ID]
     if binding is None:

@@ -52,7 +52,7 @@ class Describer:
         for id_, called in found.items():
             if (endpoint := cluster.endpoints.get(id_)) is None:
                 continue
-            try:  # The endpoint's current labels come from --driver-opt, and override the container's.
+            try:  # labels already on the endpoint (from --driver-opt) override the container's labels
                 merged = labels.from_mapping(meaning.labels | labels.to_mapping(endpoint.labels))
             except BadRequest as error:
                 merged, problems = None, [error.what, *problems]
@@ -96,7 +96,7 @@ class Describer:
 
 
 def _updated(called: ContainerFacts, known: Labels | None, service: str, endpoint: Endpoint) -> Endpoint:
-    """Return the endpoint updated with Docker's information. If ``known`` is None, its labels are kept."""
+    """Return the endpoint with the name, aliases and health from Docker, and the labels ``known`` if any."""
     name = called.name or endpoint.name
     aliases = dict.fromkeys((service, *called.aliases)) if service not in ("", name) else called.aliases
     return msgspec.structs.replace(

@@ -47,7 +47,7 @@ ANY_POOLS = ("0.0.0.0/0", "::/0")
 NAME_SERVER_PREFIX = "169.254.53.52/31"
 """The destination of a container's route to meshd's name server.
 
-It is a /31 so that it never collides with the /32 route that networks without a default route add.
+A network without a default route adds a /32 route to that server. Docker rejects duplicates, hence the /31.
 """
 
 PREFIX = "eth"  # Docker appends a number to name the container's interface, and does not report the result
@@ -118,7 +118,7 @@ async def create_endpoint(cluster: Cluster, ask: cnm.CreateEndpoint) -> cnm.Crea
     }
     options = _options(ask)
     if docker.endpoint_of(cluster, ask.NetworkID, ask.EndpointID) not in cluster.endpoints:
-        # skip the options on a repeated call, because the endpoint may have been renamed since
+        # Apply --driver-opt only on the first call: the endpoint may have been renamed since.
         said |= options
     wanted = await check(decode(msgspec.json.encode(said), AttachRequest))
     ips = layout.wanted(wanted.request.ips)
@@ -151,7 +151,7 @@ async def create_endpoint(cluster: Cluster, ask: cnm.CreateEndpoint) -> cnm.Crea
 def _check_resolvers(cluster: Cluster, found: Attached, ask: cnm.CreateEndpoint) -> None:
     """Warn if the container will not find the cluster's names."""
     network, warning = networks.facts(found.network), cluster.part(ContainerNames).dns_warning
-    # Skip internal networks, whose resolvers Docker hides, and LAN networks, where meshd serves no DNS.
+    # Do not warn on internal networks (Docker omits their DNS_SERVERS) or LAN networks (no meshd DNS there).
     if not (network.internal or network.driver in LAN_DRIVERS or (ask.Options or {}).get(cnm.DNS_SERVERS)):
         warning.inherits_resolvers(found.id)
     warning.review()
@@ -176,7 +176,7 @@ def _options(ask: cnm.CreateEndpoint) -> dict[str, object]:
 
 
 def own_options(said: Mapping[str, Any] | None, flag: str, known: Sequence[str]) -> dict[str, Any]:
-    """Return the user's options, without Docker's own labels. Raises BadRequest for an unknown option."""
+    """Return the options that are not Docker's own (com.docker.*). Raises BadRequest for an unknown one."""
     options = {key: value for key, value in (said or {}).items() if not key.startswith(cnm.DOCKERS_OWN)}
     for key in sorted(options.keys() - set(known)):
         raise BadRequest(f"{flag} {key[:80]} is not a meshd option", f"known: {', '.join(known)}")
@@ -213,8 +213,8 @@ async def delete_endpoint(cluster: Cluster, ask: cnm.OfEndpoint) -> cnm.Empty:
     if id_ is None:
         return cnm.Empty() if await _release_put_back(cluster, ask.NetworkID) else cnm.UNCHANGED
     await detach_ahead(cluster, id_)
-    # Remove the endpoint from ``left`` only after a successful detach. If the detach fails, Docker does not
-    # retry, and abandoned.py needs that entry to release the endpoint.
+    # Docker does not retry a failed detach. So keep the endpoint in ``left`` until the detach has succeeded:
+    # while it is there, the periodic job in abandoned.py can still release it.
     cluster.locks.left.discard(id_)
     cluster.part(ContainerNames).dns_warning.review()
     return cnm.Empty()

@@ -62,7 +62,7 @@ class Plugged(msgspec.Struct, frozen=True):
 
     EndpointID: str = ""
     Aliases: list[str] | None = None
-    # Exists from Docker 25 on. Later versions list the hostname and short id here, but not in ``Aliases``.
+    # From Docker 25 on. Newer engines list the container's hostname and short id here instead of in Aliases.
     DNSNames: list[str] | None = None
     DriverOpts: dict[str, str] | None = None
     MacAddress: str = ""
@@ -221,8 +221,8 @@ async def _own_labels(path: str, container: Container) -> dict[str, str] | None:
         return None
     inherited = (image.Config.Labels if image.Config else None) or {}
     own = {key: value for key, value in labels.items() if inherited.get(key) != value}
-    # Compose's labels count even if the image has them too, as images built by Compose do. But they count
-    # only if Compose created the container, which its COMPOSE_HASH label shows.
+    # Images built by Compose carry Compose's labels too, so accept those even if inherited, provided that
+    # Compose created the container. The container then has its own COMPOSE_HASH label.
     found = {key: labels[key] for key in (*COMPOSE_LABELS, COMPOSE_ONE_OFF) if key in labels}
     found = found if COMPOSE_HASH in own else {}
     found |= {key: value for key, value in own.items() if key.startswith(LABEL_PREFIX)}

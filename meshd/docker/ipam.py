@@ -129,7 +129,7 @@ async def request_address(cluster: Cluster, ask: cnm.RequestAddress) -> dict[str
     length = pool.subnet.prefixlen
     if gateway:
         given = _as_gateway(item, pool.subnet, wanted)
-    # Docker asks for an --aux-address before it creates the network. The new network will exclude it.
+    # No network yet: Docker requests each --aux-address first. The new network will exclude that address.
     elif item is None:
         if wanted is None:
             hint = "remove this network with docker network rm, then recreate it"
@@ -195,7 +195,7 @@ async def _give_up(cluster: Cluster, item: Item, ip: bytes) -> None:
             continue
         link = attachment.host_if
         if link.startswith(names.CONTAINER_DEVICE) and id_ not in cluster.locks.left:
-            continue  # a macvlan or ipvlan is inside the container, where looking for it is too slow
+            continue  # the device is a macvlan or ipvlan inside the container, and too slow to look up
         there = await cluster.reconciler.in_kernel_thread(cluster.kernel.links_exist, [link])
         if link not in there or id_ in cluster.locks.left:
             await detach(cluster, id_, force=True)

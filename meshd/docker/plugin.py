@@ -42,7 +42,7 @@ def _always(answer: dict[str, Any]) -> Method:
 
 METHODS: dict[str, Method] = {
     "/Plugin.Activate": Method(cnm.Empty, driver.activate),
-    # With scope "global", Docker would keep the networks in Swarm's store, which refuses such drivers.
+    # Scope "global" would make the networks Swarm's, and Swarm does not accept this kind of driver.
     "/NetworkDriver.GetCapabilities": _always({"Scope": "local", "ConnectivityScope": "global"}),
     "/NetworkDriver.CreateNetwork": Method(cnm.CreateNetwork, driver.create_network, "docker-network-create"),
     "/NetworkDriver.DeleteNetwork": Method(cnm.OfNetwork, driver.delete_network, "docker-network-remove"),

@@ -22,7 +22,7 @@ class Empty(msgspec.Struct, frozen=True):
     """A request whose body is not read, or an empty success response."""
 
 
-UNCHANGED = Empty()  # the response when there was nothing to do
+UNCHANGED = Empty()  # the response when there was nothing to do; such calls stay out of the audit log
 
 
 class PoolData(msgspec.Struct, frozen=True):
@@ -135,7 +135,7 @@ DOCKERS_OWN = "com.docker."
 
 
 class CreatedEndpoint(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The response to CreateEndpoint. Docker rejects an address or MAC that its request already specified."""
+    """The response to CreateEndpoint. It must omit any address or MAC that the request specified."""
 
     Interface: Addresses
 

@@ -21,7 +21,7 @@ log = structlog.get_logger("meshd.api")
 
 # Large enough for PUBLISHED_PORTS_MAX ports: a request lists each port twice, at up to 200 bytes a time.
 BODY_MAX_BYTES = 8 << 20
-CONNECTIONS = 512  # after a boot, dockerd starts 128 containers per core at once
+CONNECTIONS = 512  # connection limit; after a boot, dockerd starts 128 containers per core at once
 RETRY_S = 30.0  # interval for checking whether Docker has created its plugin directory
 
 DOCKER_MODE = 0o600

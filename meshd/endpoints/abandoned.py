@@ -6,7 +6,7 @@ from meshd.model import HOST_NETNS, EndpointId
 from meshd.runtime.cluster import Cluster
 
 Life = tuple[EndpointId, int]
-"""An endpoint id with its creation time. The id alone is reused if a container restarts with its address."""
+"""An endpoint's id and creation time. The id is not unique: a restart with the same address reuses it."""
 
 
 class Abandoned:

@@ -108,7 +108,7 @@ async def adopt(cluster: Cluster) -> None:
 
 
 def adopt_no_more(cluster: Cluster) -> None:
-    """Stop adopting endpoints and sparing unrecorded networks' devices, because this host is leaving."""
+    """Stop adoption as this host leaves, and let the devices of networks without a record be deleted."""
     cluster.part(Adoption).waiting.clear()
     cluster.keep((), encrypted=False)
 
@@ -167,7 +167,7 @@ async def _drop_ended(cluster: Cluster) -> None:
 
 
 async def _release_ended(cluster: Cluster) -> None:
-    """Release endpoints whose device is gone: a container to be adopted may use their address or ports."""
+    """Release endpoints whose device is gone, so that their addresses and ports do not block an adoption."""
     ends = {id_: (names.veth(id_), 0) for id_ in lost(cluster)}
     for id_, at in cluster.attachments.items():
         ends[id_] = at.host_if, at.parent_index if at.boot_id == cluster.boot_id else 0
@@ -211,7 +211,7 @@ async def _settle_lost(cluster: Cluster) -> None:
     for id_ in lost(cluster):
         there = await ask(cluster.kernel.links_exist, [names.veth(id_)])
         body = cluster.endpoints.get(id_)
-        # Without the network's record, a missing veth proves nothing: the endpoint may be a macvlan.
+        # Without a network record the driver is unknown: the endpoint may be a macvlan, which has no veth.
         if body is None or (body.network in cluster.kept and not there):
             continue
         twins = [each for each in cluster.attachments if each[:ID_START] == id_[:ID_START]]
@@ -219,7 +219,7 @@ async def _settle_lost(cluster: Cluster) -> None:
             found = RunningEndpoint(id_, body.network, names.veth(id_), body.ifname, body.mac, body.ips)
             await take_over(cluster, found, item_of(cluster, id_))
             continue
-        # A twin is the same device, adopted under a new id before a peer supplied the original record.
+        # If the device was adopted under a new id before this record came, give that endpoint the names.
         for twin in twins:
             await amend.rename(cluster, twin, body.name, body.aliases)
         log.info("endpoint released: no trace of it on this host", endpoint=text_id(id_))

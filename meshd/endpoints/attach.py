@@ -108,8 +108,8 @@ async def _create(cluster: Cluster, network: Item, wanted: CheckedRequest) -> At
             raise
         kept = await keep_if_in_use(cluster, network)
         on_lan_with_host = where is not None and networks.facts(network).host_access
-        # The reconciler has more to program if the network was removed meanwhile and had to be restored, or
-        # if it is a LAN network with host access.
+        # The records cause further kernel changes in two cases: the network was removed during the attach and
+        # has been restored, or it is a LAN network with host access.
         if kept or on_lan_with_host:
             await _check_programmed(cluster, new)
         if wanted.caller:
@@ -177,7 +177,7 @@ def _former_id(tables: Tables, network: Item, allotted: Allotted) -> EndpointId 
     last = max(found, key=lambda item: item.version, default=None)
     if last is None or has_device(tables, last.id):
         return None
-    # The id of an endpoint whose record was rebuilt from the kernel (adopt.py) contains its MAC. Do not reuse
+    # If an endpoint's record was rebuilt from the kernel (adopt.py), its id encodes its MAC. Do not reuse
     # such an id while a container still has that MAC.
     adopted = names.mac_in(last.id)
     if adopted and any(tables.endpoints[id_].mac == adopted for id_ in tables.endpoints.on(network.id)):
@@ -254,7 +254,7 @@ class _Occupied(Conflict):
 
 def _peer_refused(new: Attached, peer: PeerSpec, error: KernelError) -> MeshdError:
     """Translate a failure to create the veth's container end into an error that the caller can act on."""
-    # If EEXIST comes with a hint, it is the name of the veth's host end that is taken, not the container's.
+    # EEXIST without a hint means that the container's interface name is taken; with one, the host end's.
     if error.errno == errno.EEXIST and not error.hint:
         where = new.attachment.netns_path or "the namespace"
         return _Occupied(f"{where} already has an interface {peer.peer}", "use another ifname")

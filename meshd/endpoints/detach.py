@@ -117,7 +117,7 @@ async def detach_ahead(cluster: Cluster, endpoint_id: EndpointId) -> bool:
 
 
 async def _ahead(cluster: Cluster, end: Callable[[Callable[[], None]], Awaitable[bool]]) -> bool:
-    """Run the detach ``end`` in the background. Return True once it calls back, or else its result."""
+    """Run the detach ``end`` in the background, and return as soon as it reports its tombstones on disk."""
     send, receive = trio.open_memory_channel[bool | MeshdError](2)
 
     async def job() -> None:

@@ -52,7 +52,7 @@ def _hooks(cluster: Cluster) -> Hooks:
         cluster.alarms.update(SHADOWED, await shadowed(cluster))
 
     async def recover() -> None:
-        # First rewrite the records that this host's floor has voided, or ``adopt`` would count them as lost.
+        # Rewrite records that fell below this host's floor first, or ``adopt`` would count them as lost.
         await voided.revive()
         await adopt(cluster)
 

@@ -136,7 +136,6 @@ def own_name(tables: Tables) -> str:
 
 
 def _device(network: Item) -> str:
-    """Return the name of the host's device on a network."""
     on_the_lan = networks.facts(network).driver in LAN_DRIVERS
     return names.shim(network.id) if on_the_lan else names.host(network.id)
 

@@ -110,7 +110,7 @@ async def _parent(cluster: Cluster, network: Item) -> Parent:
         ]
         try:
             parents.check(ParentRequest(facts, parent, others, network.id in using))
-        except Conflict as error:  # name the parent's endpoints, so that reclaim.py can release dead ones
+        except Conflict as error:  # list the parent's endpoints, so that reclaim.py can release any dead ones
             there = cluster.attachments.on(parent.name) - lost
             raise InUse(error.what, error.hint, there) from None
     except BaseException:
@@ -284,7 +284,7 @@ def _any(here: Set[EndpointId], there: Set[EndpointId], but: Set[EndpointId]) ->
 
 
 async def _named_or_default(cluster: Cluster, network: Network) -> str:
-    """Return the network's configured or default parent. Earlier versions did not store it in attachments."""
+    """Return the parent for an old attachment that does not name one: the network's, or else the default."""
     try:
         return parent_of(network) or (await _read(cluster, None)).name
     except MeshdError:

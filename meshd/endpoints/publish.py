@@ -91,7 +91,7 @@ async def check(
     for one in wanted:
         if one.family and one.family not in served:
             raise BadRequest(f"published: {one}: network {facts.name} has no IPv{one.family} subnet")
-    # on a single-family network, the other family's ports are not forwarded and cannot conflict
+    # On an IPv4-only or IPv6-only network, check for port conflicts in that family only.
     if len(served) == 1:
         wanted = [msgspec.structs.replace(one, family=min(served)) for one in wanted]
     tunnel = _tunnel(cluster)
@@ -186,7 +186,7 @@ async def choose(
                 and (one.protocol, port) not in cluster.served.ports
             ):
                 if choice.anywhere:
-                    begin += step + 1  # keep the chosen ports adjacent
+                    begin += step + 1  # the next random choice continues from here, so the ports are adjacent
                 break
         else:
             if choice.anywhere:

@@ -40,8 +40,8 @@ def first_item(cluster: Cluster, endpoint_id: EndpointId, endpoint: Endpoint, *,
 def following(cluster: Cluster, item: Item, body: Body, *, dead: bool = False) -> Item:
     """Build the next version of one of this host's items.
 
-    ``version.incarnation`` stays the same. A later endpoint that reuses the id gets a higher one, so this
-    endpoint's tombstone can never delete it.
+    ``version.incarnation`` stays the same, and is raised only when a new endpoint reuses the id. So the old
+    endpoint's tombstone never outranks the new endpoint's record.
     """
     version = item.version._replace(counter=item.version.counter + 1, writer=cluster.me)
     origin, seq = (cluster.me, cluster.next_seq()) if item.kind == Kind.ENDPOINT else (item.origin, item.seq)

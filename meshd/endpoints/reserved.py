@@ -37,8 +37,8 @@ async def reserve(
     The address is ``want`` if given, else any in ``within``, else any in the subnet or, if that is full, in
     the network's other subnets. ``container`` is the container's name, if known.
 
-    Docker asks for an endpoint's IPv4 and IPv6 addresses in separate calls. So if a recent reservation was
-    made for the other family, its address of this family is used. Raises the same errors as attach.
+    Docker asks for an endpoint's IPv4 and IPv6 addresses in separate calls. The first call reserves both, and
+    the second returns that reservation. Raises the same errors as attach.
     """
     earlier = _other_half(cluster, network.id, subnet, want, within)
     if earlier is not None:
@@ -76,10 +76,10 @@ def _first(layout: Layout, subnet: Prefix) -> Layout:
 def _other_half(
     cluster: Cluster, network: NetworkId, subnet: Prefix, want: bytes | None, within: Prefix | None
 ) -> Reserved | None:
-    """Find the newest dual-stack reservation from which Docker has so far taken only the other family.
+    """Find the newest dual-stack reservation whose address in ``subnet``'s family Docker has yet to request.
 
-    The newest one is the right one, because Docker handles a network's endpoints one at a time. Older ones
-    can remain, because Docker does not release the first address if the second is refused.
+    Docker handles a network's endpoints one at a time, so older matches are leftovers: Docker does not
+    release an endpoint's first address if its second is refused.
     """
     found = [
         reserved

@@ -62,7 +62,7 @@ def steps_for(plumb: PlumbShape, state: NamespaceState) -> list[StepShape]:
         *inside.plumb(plumb.link, plumb.ifname, plumb.mtu, packed, routes, moved=state.moved),
         *inside.ways_out(plumb.ifname, plumb.ways, routes, seen),
     ]
-    # Unlike the CNI plugin, meshctl does not turn IPv6 on where the namespace's owner has turned it off.
+    # Drop the step that enables IPv6: unlike the CNI plugin, meshctl leaves IPv6 off if it was turned off.
     records = (step.record() for step in steps if step.message or step.optional)
     return [StepShape(kind.decode(), data.hex()) for kind, data in records]
 

@@ -32,8 +32,8 @@ async def take_over(cluster: Cluster, found: RunningEndpoint, record: Item | Non
     version = Version(before.version.incarnation + 1 if before else 0, 0, cluster.me)
     plugged = Item(Kind.ATTACHMENT, item.id, version, recovered.attachment(found, item.id, cluster.boot_id))
     await cluster.commit([plugged] if item is record else [item, plugged])
-    # When the container stops, Docker moves its device back to the host, but its calls name ids that this
-    # host has lost. Adding the endpoint to ``left`` makes abandoned.py watch for the device.
+    # The rebuilt record lacks Docker's ids, so Docker's DeleteEndpoint cannot name it. ``left`` makes
+    # abandoned.py release the endpoint once Docker has moved its device back to the host.
     cluster.locks.left.add(item.id)
     cluster.part(Adoption).written.append(item.id)
     log.warning("endpoint taken over: its attachment was rebuilt from its device", endpoint=text_id(item.id))

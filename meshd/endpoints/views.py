@@ -170,7 +170,6 @@ class EndpointView:
         return [f"{text_ip(ip)}/{layout.length_of(ip)}" for ip in endpoint.ips]
 
     def _plumb(self, found: Attached) -> PlumbShape:
-        """Return the instructions for configuring the interface."""
         body = networks.facts(found.network)
         return PlumbShape(
             link=found.attachment.peer_if,

@@ -1,7 +1,7 @@
-"""Rewrites the records of running endpoints that this host's own floor has voided.
+"""Rewrites the records of running endpoints that this host's own floor has made invalid (void).
 
-A floor voids the endpoint records that a host wrote up to a certain number. A host that was restored from a
-backup may learn of its own later floor from a peer, which voids records that it still uses.
+A host's floor voids its endpoint records up to a sequence number. After a restore from a backup, a peer may
+supply the higher floor that this host published after the backup. That floor voids records still in use.
 """
 
 import msgspec
@@ -28,15 +28,11 @@ class Voided:
             cluster.usage.keep(item.id, item.body)
 
     async def revive(self) -> None:
-        """Rewrite the records of locally attached endpoints that this host's own floor has voided.
-
-        Endpoints for which peers had a newer record are skipped. Call once this host is in sync with its
-        peers.
-        """
+        """Rewrite the voided records, unless peers had newer ones. Call once this host is in sync."""
         cluster = self._cluster
         for endpoint_id, item in list(self.records.items()):
             if cluster.store.get(Kind.ENDPOINT, endpoint_id) is not None:
-                pass  # a peer has supplied a newer record, which wins
+                pass  # a peer has supplied a newer record
             elif endpoint_id in cluster.attachments:
                 version = item.version._replace(counter=item.version.counter + 1)
                 await cluster.commit([msgspec.structs.replace(item, version=version, seq=cluster.next_seq())])

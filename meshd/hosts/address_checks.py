@@ -22,10 +22,7 @@ FAMILIES = AlarmKind("address-families", check="address")
 TCP_ONLY = AlarmKind("tcp-only")
 
 HEARD_S = 60.0
-"""A host that sent a datagram within this time counts as running.
-
-Even a host that gets no answers sends one every few seconds.
-"""
+"""A host counts as running if heard within this time. Even without replies, it sends every few seconds."""
 
 
 def families(me: Member, others: Iterable[Member]) -> Alarm | None:
@@ -139,7 +136,7 @@ class SharedAddresses:
         """Return an alarm if two peers keep sending from one address, or a peer claims this host's address.
 
         A reinstalled host raises no alarm, because its old identity has stopped sending. ``settled`` means
-        that this host is in sync, so a changed membership record is news and not just catching up.
+        that this host is in sync. Until then, a peer's claim may be an old one that has only just arrived.
         """
         at: dict[bytes, list[Member]] = {}
         for member in others:

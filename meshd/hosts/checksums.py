@@ -29,7 +29,7 @@ from meshd.runtime import wakeups
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.tables import Tables
 
-OFFLOAD_PORT = 9  # discard (RFC 863): rarely open, and silent if it is
+OFFLOAD_PORT = 9  # the discard service (RFC 863): usually closed, and it never replies if it is open
 
 OFFLOAD_PERIOD_S = 5.0  # interval between tests; each sends 2 packets to one host, over IPv4 or IPv6
 OFFLOAD_TRIES = 3  # lost test packets after which checksums count as wrong, provided that the path works

@@ -38,7 +38,7 @@ class Staying(msgspec.Struct, frozen=True):
     joined: float | None
     through: str  # the member that admitted it
     token: str  # the id of the token that it joined with; "" for the shared token
-    upgraded: bool  # whether its meshd version rejects hosts that an expulsion's roll does not list
+    upgraded: bool  # whether its meshd is new enough to reject hosts that are not listed as staying
 
 
 class Draft(msgspec.Struct, frozen=True):
@@ -123,8 +123,8 @@ def staying(cluster: Cluster, expelled: HostId, without: Collection[HostId] = ()
 async def expel(cluster: Cluster, request: ExpelRequest) -> tuple[Member, list[Handed]]:
     """Expel a host and rotate the ring key. Return the host and the new owners of its address blocks.
 
-    Expelling a host again changes nothing, unless the first expulsion's roll is missing or the new roll
-    excludes more hosts. Raises NotFound, BadRequest, Conflict, Unavailable.
+    Expelling a host again has an effect only if the new roll (the list of hosts that stay) excludes more
+    hosts, or if the earlier roll is missing. Raises NotFound, BadRequest, Conflict, Unavailable.
     """
     member, node = _named(cluster, request.host), cluster.node
     signature = bytes.fromhex(request.signature)
@@ -141,14 +141,14 @@ async def expel(cluster: Cluster, request: ExpelRequest) -> tuple[Member, list[H
         ringkeys.check_all_follow(cluster, without={member.id, *off_the_roll})
     items = records.records(node, member.id, request.number, signature, roll, cluster.wall_ms())
     handed = await give_up(cluster, member, items)
-    # Rotating needs the records of all expulsions. If some are missing, a periodic job rotates later.
+    # A new key requires the records of all expulsions. If this host lacks some, a periodic job rotates later.
     if node.ring.can_make(node.authority):
         await ringkeys.change(cluster)
     return member, handed
 
 
 def _covered(cluster: Cluster, earlier: bytes, roll: Roll) -> bool:
-    """Return whether the roll with the id ``earlier`` is stored, and ``roll`` excludes no further member."""
+    """Return whether ``roll`` is redundant: the ``earlier`` roll is stored and excludes as much."""
     listed = rolls.Listed(roll).hosts
     return earlier in cluster.node.authority.rolls and all(
         each.id in listed for each in records.remaining(cluster.node)
@@ -169,7 +169,7 @@ def _signed_roll(cluster: Cluster, host: HostId, request: ExpelRequest) -> Roll:
 
 
 def _named(cluster: Cluster, host: str) -> Member:
-    """Return the one host that has ever had this name, id or start of an id. Raises NotFound, Conflict."""
+    """Find the only host, past or present, with this name, id or id prefix. Raises NotFound, Conflict."""
     meant = sorted(hosts_meant(host, {member.id: member.facts.name for member in cluster.members.values()}))
     if not meant:
         raise NotFound(f"no host {host[:64]!r}", "meshctl members --all lists them")

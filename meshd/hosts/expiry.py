@@ -1,4 +1,4 @@
-"""Expires the FDB and neighbour entries of hosts that have been failed for long (plan/expiry.py)."""
+"""Deletes a host's FDB and neighbour entries once it has been down for a long time (plan/expiry.py)."""
 
 import structlog
 

@@ -72,7 +72,7 @@ class Farewell(msgspec.Struct, frozen=True):
 
 
 GRANTS_ASKED = 256
-"""The batch size for confirming grants. A host has BLOCK_ASK_TIMEOUT_S for each batch (16 requests)."""
+"""How many grants a host is asked to confirm at a time (in 16 requests), within BLOCK_ASK_TIMEOUT_S."""
 
 
 async def leave(cluster: Cluster) -> Farewell:
@@ -165,11 +165,10 @@ async def transfer(cluster: Cluster) -> Farewell:
 
 
 async def _write_roots(cluster: Cluster, creators: Collection[HostId]) -> None:
-    """Let successors inherit the unpaired addresses of the networks that ``creators`` created.
+    """Write the first grant of individually owned addresses for each network that ``creators`` created.
 
-    Such addresses are owned one by one instead of in blocks (state/addresses/singles.py). At first a
-    network's creator owns them all without any grant. This writes that grant, so that a successor can inherit
-    it.
+    A network's creator initially owns all such addresses without a grant (state/addresses/singles.py), but a
+    successor can inherit only what a grant records.
     """
     for item in list(cluster.store.live(Kind.NETWORK)) if creators else ():
         if creator(cluster, item.id) in creators:
@@ -179,7 +178,7 @@ async def _write_roots(cluster: Cluster, creators: Collection[HostId]) -> None:
 def _given_before(tables: Tables) -> list[Item]:
     """Return the grants by which an earlier, interrupted `leave` gave away this host's blocks.
 
-    No peer may have received them yet. They are this host's grants in networks where it owns nothing now.
+    Peers may still lack them. They are the grants that this host made in networks where it now owns nothing.
     """
     given = [
         block.grant
@@ -299,7 +298,7 @@ async def hand_back(cluster: Cluster) -> None:
 
 
 async def name_successors(cluster: Cluster) -> None:
-    """Appoint successors for networks that have too few, if this host owns the network's first index.
+    """Appoint successors for networks that have too few, if this host owns the network's first address.
 
     Each successor must first confirm that it has all of the network's grants on disk. Call periodically,
     because membership changes. Raises Unavailable (disk).
@@ -317,8 +316,7 @@ async def name_successors(cluster: Cluster) -> None:
                 continue
             # If the grants changed during the wait, try again at the next call.
             if due(network) == item and book.sound_ones(network) == known:
-                # Add the grant before the commit yields, so that concurrent tasks already see the new
-                # successors.
+                # Add the grant now, so that tasks that run during the commit see the new successors.
                 book.add(item)
                 await cluster.commit([item])
             break
@@ -349,7 +347,7 @@ def _taken_over(tables: Tables, host: HostId) -> list[Handed]:
 
 
 def _networks(tables: Tables) -> list[bytes]:
-    """Return two ids per network: one keys its grants of blocks, the other those of unpaired addresses."""
+    """Return two ids per network, which key its grants of blocks and of individually owned addresses."""
     return [id_ for item in tables.store.live(Kind.NETWORK) for id_ in (item.id, singles_of(item.id))]
 
 

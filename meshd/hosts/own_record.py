@@ -48,8 +48,8 @@ class OwnRecord:
             return
         # Base the counter on the wall clock, so that it keeps rising even if this host loses its disk.
         counter = max(held.version.counter + 1 if held is not None else 0, cluster.wall_ms())
-        # Put the floor in the version's most significant field. Then a record with a lower floor, which a
-        # host may write after losing its disk, never replaces one with a higher floor.
+        # The floor is the most significant part of the version. So if this host loses its disk and publishes
+        # a lower floor, that record cannot replace the one that peers have.
         version = Version(
             max(held.version.incarnation if held is not None else 0, floor), counter, cluster.me
         )

@@ -47,8 +47,8 @@ CARD_WAIT_S = 60.0
 def wanted(store: Store, me: HostId, bind_to: str | None, seeds: Iterable[Address]) -> AddressCriteria:
     """Return the criteria for choosing this host's address.
 
-    The previous address is normally preferred, because peers know it. It is ignored if this host has seeds
-    but has never reached a peer.
+    The previous address is normally preferred, because peers know it. If this host has seeds, that holds only
+    if it knows a peer and one of the seeds has the same IP family as that address.
     """
     members = {
         item.id: item.body.address
@@ -136,8 +136,8 @@ class OwnAddress:
         """Check the underlay now, after every change and every UNDERLAY_CHECK_S, for ever.
 
         Reading thousands of routes and devices occupies the kernel thread for 0.1 s or more, which delays
-        attaches. So the pause after a check is at least COMPARE_REST times as long as the check took. If no
-        change is reported, it is at least RECONCILE_REST times as long.
+        attaches. So the pause after a check is at least the check's duration times COMPARE_REST, or times
+        RECONCILE_REST if nothing has changed.
         """
         while True:
             self._wake = trio.Event()

@@ -29,7 +29,7 @@ REPLACED = AlarmKind("replaced-hosts", check="identity")
 log = structlog.get_logger()
 
 ENDS_HERE = tuple(LINK.named(prefix)[1] for prefix in (names.VETH, names.PEER, names.CONTAINER_DEVICE))
-"""The prefixes of endpoint devices in the output of ``diff``."""
+"""How the names of endpoints' devices begin in the findings of ``Reconciler.diff``."""
 
 
 def replaced(members: Iterable[Member]) -> Iterator[tuple[Member, Member]]:

@@ -71,7 +71,7 @@ def listed(cluster: Cluster) -> list[ListedKey]:
     ring, sealer = cluster.node.sealer.keyring, cluster.node.sealer
     alive = [host for host in cluster.alive() if host != cluster.me]
     used = Counter([ring.primary.id, *(sealer.ring_key_of(host) for host in alive)])
-    # If both are the same key, as usual, "primary" wins.
+    # Outside a rotation the newest key is also the primary one, and is then listed as "primary".
     states = {cluster.node.ring.key.id: "installed", ring.primary.id: "primary"}
     return [ListedKey(f"{key.id:04x}", states.get(key.id, "retired"), used[key.id]) for key in ring.keys]
 
@@ -94,7 +94,7 @@ async def change(cluster: Cluster) -> None:
 
 
 async def change_if_due(cluster: Cluster) -> None:
-    """Rotate the ring key if an expelled host may have it, because its creator missed that expulsion.
+    """Rotate the ring key if an expelled host may have it: the key's creator did not know of that expulsion.
 
     Call periodically. Raises Unavailable (disk).
     """

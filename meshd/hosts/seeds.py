@@ -136,7 +136,7 @@ class Seeds:
     def _tell(self, cluster: Cluster) -> None:
         """Raise or clear the alarms about seeds that do not resolve or do not answer.
 
-        The second applies only until this host has met a peer. After that, peers.py reports lost contact.
+        Once this host has met a peer, silent seeds raise no alarm: peers.py reports lost contact instead.
         """
         own, met = cluster.members[cluster.me].address, len(cluster.members) > 1
         away = [] if met else self.elsewhere(own)

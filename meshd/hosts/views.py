@@ -71,7 +71,7 @@ class ExpelledShape(ForgottenShape, frozen=True):
     """The result of expelling a host."""
 
     staying: list[Staying] = []  # the hosts that get the new ring key
-    # The staying hosts whose meshd is too old to enforce the list of hosts that stay.
+    # The hosts in ``staying`` whose meshd is too old to reject hosts that are not in that list.
     not_upgraded: list[str] = []
     left_out: list[str] = []  # the other members that need a new token to return
 

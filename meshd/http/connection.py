@@ -24,7 +24,7 @@ from meshd.http.exchange import Handler, Request, Response, audit
 REQUEST_S = 10.0
 WRITE_S = 5.0
 HEADER_MAX_BYTES = 16 * 1024
-# The size of one write to a client. Each must finish in WRITE_S, so readers below 13 kB/s are dropped.
+# The size of one write to a client. Each must finish in WRITE_S, so clients below 13 kB/s are disconnected.
 WRITE_BYTES = 64 * 1024
 LINGER_S = 1.0
 QUERY_FIELDS = 16

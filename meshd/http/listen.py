@@ -69,7 +69,7 @@ def listen(path: str, mode: int, group: int | None = None) -> socket.socket:
             os.umask(old)
         try:
             if group is not None and Path(temporary).stat().st_gid != group:
-                os.chown(temporary, -1, group)  # only if needed: under systemd, seccomp blocks chown
+                os.chown(temporary, -1, group)  # avoided if possible, since the systemd unit forbids chown
             Path(temporary).chmod(mode)
             sock.listen(BACKLOG)
             Path(temporary).rename(path)

@@ -28,8 +28,7 @@ CONNECTIONS = 64
 CONNECTIONS_PER_UID = 16
 CONNECTIONS_FOR_ROOT = 16  # this many of the CONNECTIONS slots are reserved for root
 LONG_BYTES = 1 << 20  # responses of this size or more count as long (see SENDING_BYTES)
-# New long responses are refused while those being sent exceed this total. Listing 100,000 endpoints takes
-# 32 MiB.
+# The memory limit for long responses in progress. A listing of 100,000 endpoints takes 32 MiB.
 SENDING_BYTES = 48 << 20
 ACCEPT_PAUSE_S = 0.1  # pause after running out of descriptors or memory
 IDLE_S = 30.0  # idle connections are closed after this

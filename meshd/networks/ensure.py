@@ -19,7 +19,7 @@ from meshd.state.networks.request import BUILTIN_NAMES, NetworkRequest
 
 # How long to wait for news that another host created a network of the same name. Gossip takes a few ms.
 TWIN_S = 0.1
-# Only a network younger than this may have a duplicate worth waiting TWIN_S for. Allows for clock skew.
+# Wait TWIN_S for a duplicate only if the network is younger than this. The margin allows for clock skew.
 YOUNG_MS = 60_000
 
 NO_BRIDGE = AlarmKind("no-bridge", check="networks")

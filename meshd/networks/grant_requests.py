@@ -49,7 +49,7 @@ class GrantRequests:
         near: int = 0,
         proof: Sequence[Item] = (),
     ) -> list[Item]:
-        """Ask ``owner`` for the block at index ``exact_start``, or for any in the subnet with index ``near``.
+        """Ask ``owner`` for the block at index ``exact_start``, or for any in the subnet of index ``near``.
 
         ``proof`` holds the grants that gave the block to ``owner``, which may not have received them yet.
 

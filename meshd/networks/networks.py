@@ -62,7 +62,7 @@ def count(tables: Tables) -> int:
 
 
 def known(tables: Tables, item: Item) -> Item:
-    """Return a network's record plus the subnets added later, which grants store. Never commit the result."""
+    """Return a copy of a network's record that includes the subnets added by grants. Never commit it."""
     body = tables.networks.get(item.id)
     return item if body is None or body == item.body else msgspec.structs.replace(item, body=body)
 
@@ -107,8 +107,8 @@ def _unreadable(tables: Tables, name_or_id: str) -> Item | None:
 def of_endpoints(tables: Tables, name_or_id: str) -> NetworkId:
     """Return the id by which to select a network's endpoints, or NO_NETWORK for ``none`` and ``host``.
 
-    Networks that this version cannot read are accepted, since a later version may have attached endpoints to
-    them on this host. Raises NotFound, Conflict.
+    It also finds networks whose record only a newer meshd understands, because this host may have endpoints
+    on them from before a downgrade. Raises NotFound, Conflict.
     """
     if name_or_id in UNMANAGED:
         return NO_NETWORK

@@ -36,7 +36,7 @@ async def unchecked(cluster: Cluster) -> list[Member]:
 async def check_fresh(cluster: Cluster) -> None:
     """Raise Unavailable if this host's state may be a backup, so that it must not give addresses away."""
     if missing := names(cluster, await unchecked(cluster)):
-        # The advice is in the error's message, because the hint is not sent to the host that asked.
+        # Put the advice in the message: a peer that asked for addresses receives the message but no hint.
         raise Unavailable(
             f"{cluster.host_name(cluster.me)} has not reached {text_first(missing, 1)} since it rebooted, so "
             f"its state may be outdated; start {missing[0]}, or if it is off for good: "

@@ -86,8 +86,8 @@ async def keep_if_in_use(cluster: Cluster, before: Item) -> bool:
         return False
     if not users_of(cluster, before, cluster.endpoints.at(before.id, cluster.me)):
         return False
-    # Keep the count of updates in the version: if several hosts restore the network, the copy with the most
-    # recent changes wins.
+    # Copy the record's update count into the new version, so that if several hosts restore the network, the
+    # most recently updated copy wins.
     updates = before.version.counter % ROUND
     version = Version(0, now.version.counter // ROUND * ROUND + ROUND + updates, before.version.writer)
     # Subnets that were added later are stored in grants, so keep them out of the network's record.

@@ -93,7 +93,7 @@ def _labels(network: Network, wanted: NetworkUpdate) -> dict[str, str]:
 
 
 UPDATES_TIMED_MAX = ROUND - 2**20
-"""The cap on the clock-based part of a network's version. It leaves room for more updates below ROUND."""
+"""The cap on the Unix time that serves as a network's update count, which must stay well below ROUND."""
 
 
 def changed(cluster: Cluster, item: Item, **fields: object) -> Item:

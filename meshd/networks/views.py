@@ -42,8 +42,8 @@ class BlockShape(msgspec.Struct, frozen=True):
 class NetworkDetail(NetworkShape, frozen=True):
     """A network, as shown by ``meshctl network inspect``.
 
-    ``created`` is in Unix seconds. ``heirs`` lists the network's successors: if a host is forgotten, they
-    inherit those of its addresses whose earlier owners are all forgotten too.
+    ``created`` is in Unix seconds. ``heirs`` lists the hosts that inherit a forgotten host's addresses if all
+    earlier owners of those addresses are forgotten too.
     """
 
     creator: str = ""
@@ -96,7 +96,6 @@ def network(cluster: Cluster, item: Item) -> NetworkDetail:
 
 
 def _unmanaged(name: str) -> NetworkShape:
-    """Describe ``none`` or ``host``."""
     return NetworkShape(name, "", name, "host", 0, [], [], 0, name == "none", 0, "up")
 
 

@@ -12,8 +12,7 @@ log = structlog.get_logger()
 class Alarms(Mapping[str, str]):
     """Holds the active alarms, logs them and publishes them as events.
 
-    As a mapping, it gives each alarm's text by key: the code of its kind, followed by its subject if it has
-    one.
+    It maps each alarm's key (its kind's code, followed by its subject if any) to the alarm's text.
     """
 
     def __init__(self, publish: Callable[..., object]) -> None:

@@ -1,10 +1,8 @@
-"""The Cluster object, which holds this host's view of the cluster and is shared by all features.
+"""The Cluster object: this host's view of the cluster, which all features share.
 
-It contains the store and the lookup tables derived from it (tables.py). Features change the store only
-through ``commit``, which writes to disk before it notifies peers.
-
-Every change to the store, local or remote, passes through ``on_event`` exactly once. That is the only place
-that updates the tables, the journal and the reconciler. It then calls the features' hooks.
+Features change the store only through ``commit``, which writes to disk before it notifies peers. Every
+change, local or remote, then passes through ``on_event`` exactly once. That is the only place that updates
+the lookup tables (tables.py), the journal and the reconciler, and it calls the features' hooks last.
 """
 
 import hashlib
@@ -269,7 +267,7 @@ class Cluster(Tables):
             self._durable = {(item.key, item.version) for item in items}
             self.node.put(items, self.now())
             self.gossip.pump()
-            self._durable.clear()  # a record that was not newer than the stored one is still in the set
+            self._durable.clear()  # ``on_event`` never saw the items that the store rejected as not newer
 
         with trio.CancelScope(shield=True):
             await self.disk.commit([*items, *forget], put)
@@ -284,10 +282,7 @@ class Cluster(Tables):
         return self._sequence
 
     async def collect_tombstones(self) -> None:
-        """If this host has many endpoint tombstones, write the records that let hosts drop them.
-
-        That takes two calls (Store.collect).
-        """
+        """Let hosts drop this host's endpoint tombstones if there are many. This takes two calls."""
         items = self.store.collect(self.me)
         if items:
             # ``Store.collect`` has used new sequence numbers, which ``next_seq`` must not return again.
@@ -338,7 +333,7 @@ class Cluster(Tables):
         change = event.change
         item = change.item
         if item is None:
-            pass  # its writer's floor voided the record; the floor is stored, so nothing needs writing
+            pass  # the record fell below its host's floor; that floor is already on disk, so write nothing
         elif (item.key, item.version) in self._durable:
             self._durable.discard((item.key, item.version))
         else:
@@ -346,7 +341,6 @@ class Cluster(Tables):
         self._follow(change, event.source)
 
     def _follow(self, change: Change, sender: HostId | None) -> None:
-        """Update all lookup tables, then let the features react."""
         self.derive(change, self.now())
         self.hooks.index(change)
         self.hooks.on_record(change, sender)

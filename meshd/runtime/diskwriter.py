@@ -78,7 +78,7 @@ class DiskWriter:
         self._wake.set()
 
     def compact_soon(self) -> None:
-        """Schedule a snapshot to replace the journal, which still holds a record that the store withdrew."""
+        """Schedule a snapshot to replace the journal, so that a withdrawn record disappears from disk too."""
         self._compact_above = -1
         self._wake.set()
 
@@ -116,7 +116,7 @@ class DiskWriter:
                 waiter.done.set()
 
     async def _compact(self, items: list[Item]) -> None:
-        self._compact_above = JOURNAL_MAX_BYTES  # reset first: ``compact_soon`` may be called meanwhile
+        self._compact_above = JOURNAL_MAX_BYTES  # reset it early, since ``compact_soon`` may set it again
         try:
             await self._worker.run(self._journal.compact, items)
         except OSError as refused:  # the journal keeps growing, and nothing is lost
@@ -145,7 +145,7 @@ class DiskWriter:
             if waiter.written:
                 waiter.then()
             waiter.done.set()
-        del self._waiters[: len(waiters)]  # only now, so that ``run`` wakes them if anything above raises
+        del self._waiters[: len(waiters)]  # delete them last, so that ``run`` still wakes them after an error
 
     async def _write_releases(self, waiters: list["_Waiter"], error: OSError) -> list["_Waiter"]:
         """On a full disk, write the commits that only delete records into the reserved space. Return them."""
@@ -177,4 +177,4 @@ class _Waiter:
         self.then = then
         self.done = trio.Event()
         self.written = False
-        self.error: OSError | None = None  # why the write failed
+        self.error: OSError | None = None

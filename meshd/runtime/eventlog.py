@@ -52,7 +52,7 @@ class EventLog:
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
         self._table = names.table(cluster.settings.vxlan.port)
-        self.repairs: Counter[str] = Counter()  # kernel objects repaired, by kind (kinds.Named)
+        self.repairs: Counter[str] = Counter()  # the number of repaired kernel objects of each kind
         self.fights = 0  # the number of kernel objects that another program keeps changing
 
     # --- the kernel -----------------------------------------------------------------------------------------

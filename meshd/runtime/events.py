@@ -22,7 +22,7 @@ class EventBus:
     def __init__(self, wall: Callable[[], float]) -> None:
         self._wall = wall
         self._kept: deque[Event] = deque(maxlen=EVENTS_KEPT)
-        self._queues: dict[object, deque[Event]] = {}  # one for each subscriber
+        self._queues: dict[object, deque[Event]] = {}
         self._subscribers = trio.lowlevel.ParkingLot()  # the subscribers that are waiting for an event
 
     def publish(self, kind: str, **fields: Any) -> None:

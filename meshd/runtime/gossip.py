@@ -30,7 +30,7 @@ from meshd.wire import filter as packet_filter
 log = structlog.get_logger()
 
 DRAIN_PACKETS = 64  # datagrams read per wake-up before yielding to other tasks
-UDP_BUFFER_BYTES = 4 * 1024 * 1024  # size of the socket's receive buffer
+UDP_BUFFER_BYTES = 4 * 1024 * 1024
 SEND_ERROR_TOLD_S = 60.0  # how long `status` shows a send error
 
 _IP_MTU_DISCOVER, _IPV6_MTU_DISCOVER = 10, 23  # linux/in.h, in6.h; not in Python's socket module
@@ -175,9 +175,8 @@ class Gossip:
     ) -> None:
         """Receive datagrams and run the timer until cancelled.
 
-        The timer fires at least once in ``every_s`` seconds. Each time it first calls ``woken``, passing how
-        many seconds late it fired. This spares callers a timer of their own, which would cost more than their
-        work.
+        The timer fires at least once in ``every_s`` seconds, and calls ``woken`` with the seconds by which it
+        was late. Callers can run small periodic checks there, for which a separate timer would be too costly.
         """
         self._every_s = min(every_s, self._loop.every_s)
         async with trio.open_nursery() as nursery:
@@ -210,7 +209,7 @@ class Gossip:
             self._loop.goes_round()
             self._timer = trio.CancelScope()
             self._arm()
-            with self._timer:  # ``pump`` moves the deadline while we sleep
+            with self._timer:  # ``pump`` can move the deadline during the sleep
                 await trio.sleep_forever()
             woken(self.now() - self._timer.deadline)
             self.node.tick(self.now())

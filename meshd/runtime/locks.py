@@ -24,7 +24,7 @@ class Reserved(msgspec.Struct, frozen=True):
     endpoint: EndpointId  # the id that the endpoint will have
     allotted: Allotted
     until: float  # expiry, in monotonic seconds
-    families: frozenset[int]  # the IP families whose reserved address the runtime has been told
+    families: frozenset[int]  # the IP families whose address has already been returned to the runtime
     named: bool = False  # the runtime asked for a specific address
     container: str = ""  # the container's name, if the runtime sent it with the address request
 
@@ -64,10 +64,9 @@ class Locks:
         self.place = KeyedLock()  # serialises operations on one container interface (key: namespace and name)
         # Serialises changes to an endpoint's device, so that a reattach waits until the old one is deleted.
         self.plugging = KeyedLock()
-        # Allows one request for an address block per network at a time. Waiting tasks then use that block
-        # too.
+        # Allows one request for an address block per network at a time, so waiting tasks share the block.
         self.asking = KeyedLock()
-        # Held while an index is split, so that its IPv4 and IPv6 addresses can be allocated separately.
+        # Held while the IPv4 and IPv6 addresses of one index are made separately allocatable.
         self.splitting = KeyedLock()
         self.hosting = KeyedLock()  # held while the host's own endpoint on a network is added or removed
         self._attaching: dict[NetworkId, dict[EndpointId, trio.Event]] = {}
@@ -80,7 +79,7 @@ class Locks:
         self.callers: dict[EndpointId, int] = {}
         """The pid of the process that will move each endpoint's device into its container, if known."""
         self.planning = trio.Lock()
-        """Held from planning a network until its commit, so that no two get the same name or prefix."""
+        """Held while a network is validated and committed, so that no two get the same name or prefix."""
         self.services = trio.Lock()  # held while a service is created, updated or removed
         self.bridging = trio.Lock()  # held while LAN bridges or their ports are changed
         self.lan = trio.Lock()
@@ -91,7 +90,7 @@ class Locks:
         self.reserved: dict[EndpointId, Reserved] = {}
         """Address reservations, by the id of the future endpoint."""
         self.left: set[EndpointId] = set()
-        """Endpoints whose container-side device a runtime is about to move back to the host."""
+        """Endpoints whose device a runtime may have moved back to the host after stopping the container."""
 
     @property
     def at_rest(self) -> bool:

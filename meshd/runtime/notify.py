@@ -21,7 +21,7 @@ def notify(*lines: str) -> bool:
     except BlockingIOError:
         return False
     except OSError:
-        pass  # retrying would not help
+        pass  # only a full socket is worth a retry
     return True
 
 

@@ -48,7 +48,7 @@ REFUSED_AGAIN_S = 0.5
 # Up to this many changed FDB and neighbour entries are repaired individually. More trigger a full comparison.
 ROWS_PUT_BACK_MAX = 256
 DUMP_AGAIN_S = 1.0  # minimum interval between full comparisons when netlink events are being lost
-# Kernel objects without a record are deleted only once this host is in sync. This is the polling interval.
+# How often to check whether this host is in sync yet, and so may delete kernel objects that have no record.
 DELETIONS_ASKED_S = 1.0
 
 T = TypeVar("T")
@@ -110,11 +110,11 @@ class Reconciler:
         self._dirty: set[NetworkId] = set()
         self._dirty_endpoints: dict[NetworkId, set[EndpointId]] = {}
         self._all_dirty = False
-        # For each FDB or neighbour entry that another program has changed: the latest netlink event.
+        # The latest netlink event for each FDB or neighbour entry that another program has changed.
         self._touched: dict[RowKey, EntryEvent] = {}
         self._making: set[str] = set()
         self._coming: dict[EndpointId, _Coming] = {}
-        self._marked = self._applied = 0  # the number of calls that scheduled a change, and how many are done
+        self._marked = self._applied = 0  # how many changes have been scheduled, and how many applied
         self._progress = trio.Event()
         self._ended = False
         self._wake = trio.Event()
@@ -173,14 +173,13 @@ class Reconciler:
         self._progress.set()
 
     def changed(self, network_id: NetworkId | None = None, endpoint_id: EndpointId | None = None) -> None:
-        """Report that the cluster state has changed, so that the kernel is updated at once.
+        """Update the kernel at once, because the cluster state has changed.
 
-        With ``endpoint_id``, only that endpoint has changed or had its link created, so only its kernel
-        entries are updated. With ``network_id`` alone, anything in that network may have changed. With
-        neither, anything may have changed.
+        The arguments limit the update to one network, or to one endpoint whose record has changed or whose
+        link was created. Without arguments, everything is updated.
         """
         if endpoint_id is not None and self._stands(endpoint_id):
-            return  # ``coming`` has already programmed this endpoint
+            return  # the attach has already programmed this endpoint (see ``coming``)
         if network_id is None:
             self._all_dirty = True
             self._mark()
@@ -274,7 +273,7 @@ class Reconciler:
         return view.endpoints.get(id_) == coming.endpoint and view.attachments.get(id_) == coming.attachment
 
     def _stands(self, id_: EndpointId) -> bool:
-        """Return whether ``coming`` has already programmed this endpoint as its record describes it."""
+        """Return whether the attach (``coming``) has already programmed this endpoint to match its record."""
         coming = self._coming.get(id_)
         if coming is None or self._applied < coming.mark:
             return False
@@ -302,9 +301,9 @@ class Reconciler:
         return await self._worker.run(function, *args)
 
     def vanished(self, now: float) -> list[EndpointId]:
-        """Return local endpoints whose link has been missing for VANISHED_GRACE_S, except ``orphans``.
+        """Return local endpoints whose link has been missing for VANISHED_GRACE_S at the trio time ``now``.
 
-        ``now`` is a time on trio's clock.
+        Links that were deleted together with their parent interface (``orphans``) do not count.
         """
         gone = [id_ for id_, since in self._vanished.items() if now - since >= VANISHED_GRACE_S]
         return [id_ for id_ in gone if id_ not in self._orphans]
@@ -440,7 +439,7 @@ class Reconciler:
     async def _put_back(self) -> None:
         """Repair the FDB and neighbour entries that netlink events reported as changed.
 
-        A full comparison takes half a second with 100,000 entries, so it follows only if this is not enough.
+        A full comparison (0.5 s with 100,000 entries) is scheduled only if these repairs are not enough.
         """
         touched, self._touched = self._touched, {}
         now, fights = trio.current_time(), self._fights
@@ -563,7 +562,7 @@ class Reconciler:
         self._cache.done(ops, refused)
 
     def _done_to_accepts(self, ops: Sequence[Op]) -> list[AcceptsOp]:
-        """Return the successful ops on other firewalls' chains. Runs in the kernel thread."""
+        """Return the ops that successfully changed another firewall's chains. Runs in the kernel thread."""
         kinds = PutForwardAccepts, DelForwardAccepts
         # Compare types directly, because isinstance is too slow for 300,000 ops.
         done = [op for op in ops if type(op) in kinds and op not in self._cache.failed]

@@ -40,9 +40,9 @@ class Rulesets:
         return sum(ruleset.error is not None for ruleset in self._tables)
 
     def inherit(self) -> bool:
-        """Return whether the kernel still has set elements from before the daemon's restart to sort out.
+        """Return whether nftables sets still hold unreviewed elements from before the daemon's restart.
 
-        The unwanted ones are deleted once this host is in sync.
+        The unwanted elements are deleted once this host is in sync.
         """
         return any(tables.inherited for tables in self._tables.values())
 

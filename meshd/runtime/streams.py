@@ -41,7 +41,7 @@ Answerer = Callable[[str, bytes], Awaitable[Sequence[Reply]]]
 """Answers a Query, given its name and body. Must not fail."""
 
 ChannelMaker = Callable[[HostId | None], Channel]
-"""Creates the channel to an expected peer or, given None, the accepting end of a channel."""
+"""Creates a stream's encrypted channel, given the peer's id, or None for an incoming connection."""
 
 
 FAILURES = (WireError, trio.BrokenResourceError, trio.TooSlowError, trio.WouldBlock, OSError)
@@ -62,7 +62,7 @@ class Streams:
         self._accepting = trio.CancelScope()
         self._inbound = trio.CapacityLimiter(STREAMS_INBOUND)
         self._outbound = trio.CapacityLimiter(STREAMS_OUTBOUND)
-        self._opened: set[HostId] = set()  # the peers to which this host has opened a running sync
+        self._opened: set[HostId] = set()  # the peers with which a sync started by this host is running
         self._answered: Counter[HostId] = Counter()  # the number of running syncs that each peer opened
         self._under_way: set[trio.CancelScope] = set()
 
@@ -164,7 +164,7 @@ class Streams:
     async def _react(self, conversation: "Conversation", session: SyncSession, message: Message) -> None:
         """Process a sync message in small parts, sending each answer as it is produced.
 
-        Other tasks run between the parts. Even one whole message of 256 records would block them for 25 ms.
+        Other tasks run between the parts, because a whole message of 256 records would block them for 25 ms.
         """
         for part in _parts(message):
             for answer in session.receive(part):

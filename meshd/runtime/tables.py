@@ -57,7 +57,7 @@ class Tables(ABC):
         self.hosts: dict[HostId, HostFacts] = {}  # all hosts, except forgotten and unadmitted ones
         self.forgotten: dict[HostId, Forgotten] = {}
         self._own_vtep = own_vtep
-        # Maps a host name to the host that it stands for (names can be shared). None until it is recomputed.
+        # For each host name, the host that commands select by it (several may share it). None if outdated.
         self._bearers: dict[str, HostId | None] | None = None
 
     @property
@@ -124,7 +124,7 @@ class Tables(ABC):
         elif kind in (Kind.ENDPOINT, Kind.LOCAL_ENDPOINT):
             self.usage.forget(item_id, now)
         match kind:
-            case Kind.ENDPOINT | Kind.LOCAL_ENDPOINT:  # matched first: there may be 100,000 at start-up
+            case Kind.ENDPOINT | Kind.LOCAL_ENDPOINT:  # tested first for speed: there may be 100,000
                 self._derive_endpoint(item_id, body if isinstance(body, Endpoint) else None)
             case Kind.GRANT if item is not None:
                 self.grants.add(item)
@@ -203,10 +203,10 @@ class Tables(ABC):
         return None if why else known
 
     def _update_subnets(self, network_id: NetworkId) -> None:
-        """Recompute a network's subnets, which its grants can extend, after such a grant has changed."""
+        """Recompute a network's subnets after a change to a grant that adds subnets to it."""
         item = self.store.get(Kind.NETWORK, network_id)
         if item is None or not isinstance(item.body, Network) or network_id not in self.networks:
-            return  # the network is not indexed yet; ``derive`` will add the subnets when it is
+            return  # the network is not in the tables yet; ``derive`` will add it with its subnets
         network = self._known(network_id, item.body)
         if network is not None and network != self.networks.get(network_id):
             self.networks[network_id] = self.claims[network_id] = network

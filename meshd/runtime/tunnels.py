@@ -19,8 +19,8 @@ from meshd.plan.tunnel import Tunnel
 class Tunnels:
     """Creates, repairs and removes the tunnel. Call its methods in the kernel thread.
 
-    ``wanted`` is a callback for the event loop's thread, and returns the tunnel's desired state. Its argument
-    lists the networks on which an attach is in progress.
+    Call ``wanted`` on the event loop instead. Given the networks on which an attach is in progress, it
+    returns the tunnel's desired state.
     """
 
     def __init__(

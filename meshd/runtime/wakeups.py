@@ -1,7 +1,4 @@
-"""Aligns periodic work with gossip probes, which wake the process anyway.
-
-A separate wake-up would cost more than the work itself.
-"""
+"""Aligns periodic work with gossip probes, because a separate wake-up costs more than the work itself."""
 
 import math
 
@@ -13,7 +10,7 @@ _PHASE: trio.lowlevel.RunVar[float] = trio.lowlevel.RunVar("phase", 0.0)
 
 
 def follow_probes(starts: float) -> None:
-    """Align ``after`` with the next gossip probe, which is due at ``starts``. Does nothing for inf."""
+    """Set the time of the next gossip probe, with which ``after`` aligns deadlines. Ignores infinity."""
     if math.isfinite(starts):
         _PHASE.set(starts % PROBE_PERIOD_S)
 

@@ -14,8 +14,7 @@ from meshd.errors import ConfigError
 
 log = structlog.get_logger()
 
-# How often the watchdog is notified, as a fraction of its period: twice as often as sd_watchdog_enabled(3)
-# advises.
+# The interval between notifications, as a fraction of the watchdog period. sd_watchdog_enabled(3) says 1/2.
 WATCHDOG_FEED_SHARE = 1 / 4
 WATCHDOG_ROUND_SHARE = 1 / 8  # how often an idle loop reports progress, as a fraction of the watchdog period
 WATCHDOG_PATIENCE = {  # watchdog periods without a report after which a loop counts as stalled
@@ -78,7 +77,7 @@ class Watchdog:
         if math.isinf(self.period_s):
             return
         for loop in self._loops.values():
-            loop.goes_round()  # start counting now
+            loop.goes_round()  # count each loop's silence from now
         while True:
             stalled = self.stalled(trio.current_time())
             if not stalled:
