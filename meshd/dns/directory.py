@@ -30,7 +30,7 @@ class Directory:
     def __init__(self, cluster: Cluster, resolvers: HostResolvers) -> None:
         self._cluster, self._resolvers = cluster, resolvers
         self._names = Names()
-        # Endpoints to reindex, each with the old version that the name index still holds.
+        # Changed endpoints, each with the old record whose names must be removed from the lookup table.
         self._due: dict[EndpointId, Endpoint | None] = {}
         self._wake = trio.Event()
         self._zone: Zone | None = None
@@ -48,7 +48,7 @@ class Directory:
         self._wake.set()
 
     def use_services(self, services: ServiceNames) -> None:
-        """Also answer for these services. Call ``forget`` whenever one of them changes."""
+        """Also answer queries for these services' names. Call ``forget`` whenever a service changes."""
         self._services = services
 
     def forget(self) -> None:
@@ -58,7 +58,7 @@ class Directory:
         self._zone, self._cached_bytes = None, 0
 
     async def load(self) -> None:
-        """Index all endpoints at start-up. No wait is needed, because the kernel is still programmed."""
+        """Load all endpoints' names at start-up. They resolve at once: the kernel is still programmed."""
         self._due = dict.fromkeys(self._cluster.endpoints)
         ids = [*self._due]
         for start in range(0, len(ids), INDEX_BATCH):

@@ -22,7 +22,7 @@ from meshd.state.networks.lan import LAN_DRIVERS
 log = structlog.get_logger("meshd.dns")
 
 REST, REST_MAX_S = 2, 0.1
-"""After reading the devices, wait REST times as long as that took, which leaves time for other work."""
+"""Between scans of the devices, pause REST times as long as the last scan took, up to REST_MAX_S."""
 
 
 class OtherBridges:
@@ -54,7 +54,7 @@ class OtherBridges:
                     await self.refresh()
                     await trio.sleep(min(REST * (trio.current_time() - began), REST_MAX_S))
                     await self._next_change(events)
-        except OSError as error:  # no link events; server.py still refreshes the ports periodically
+        except OSError as error:  # link events are unavailable; server.py's periodic scan remains
             log.warning("new ports on Docker's bridges are noticed late", error=error.strerror, seldom=True)
             await self._changed.wait()
         await self.refresh()

@@ -22,10 +22,10 @@ class Pacer:
         # Each socket's drop counter when its backlog began; a rise means that the client is flooding.
         self._drops: dict[socket.socket, int] = {}
         self._paused: dict[socket.socket, int] = {}  # replies that each paused socket still awaits
-        self._busy = trio.Event()  # set when a socket is paused; until then ``run`` needs no timer
+        self._busy = trio.Event()  # set when a socket is paused, so that ``run`` has no timer while idle
 
     def relayed(self, sock: socket.socket, count: int, drops: int) -> None:
-        """Note ``count`` queries relayed from a backlogged socket. Pause it if its ``drops`` have risen."""
+        """Pause a client's socket until ``count`` replies arrive, if it has overflowed (``drops`` rose)."""
         if drops != self._drops.setdefault(sock, drops):
             self._paused[sock] = count
             self._epoll.modify(sock, 0)

@@ -31,7 +31,7 @@ LABELS = 0x5300_0000  # XORed with a bridge port's ifindex, gives the packet pri
 _V4, _V6 = NAME_SERVERS
 _UNREACHABLE = "{:x}:{:x}".format(*divmod(UNREACHABLE_PRIORITY, 1 << 16))
 
-# Matches only other programs' devices. On meshd's bridges, network policy uses the packet priority.
+# Excludes meshd's bridges, because there the packet priority has another meaning, for network policy.
 _OTHER = f'iifname != "{BRIDGE}*"'
 
 _SETS = {

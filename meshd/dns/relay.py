@@ -22,7 +22,7 @@ from meshd.kernel.firewall.redirected import Flow, send_unreachable
 
 PORT = 53
 FAILOVER_S = 2.5  # wait before also asking the next upstream server; glibc waits 5 s in all
-EXPIRY_S = 25.0  # wait for a reply; below conntrack's 30 s, after which the client's port may be reused
+EXPIRY_S = 25.0  # how long a query stays open; after conntrack's 30 s the client may reuse its port
 SWEEP_S = 0.25
 SHARING_MAX = 32  # limit on unanswered queries per upstream socket, whose buffer must hold their replies
 BATCH = 64  # replies handled before other tasks get their turn
@@ -36,7 +36,7 @@ class Route(NamedTuple):
     """Where a query is relayed to."""
 
     servers: list[str]  # tried in this order
-    flow: Flow | None = None  # set (from conntrack) if the query goes to the server it addressed
+    flow: Flow | None = None  # the client's conntrack flow; set only if ``servers`` is the client's choice
 
 
 Router = Callable[[int, Any, Any], Route]
@@ -64,7 +64,7 @@ class Relay:
         self._epoll = select.epoll()
         self._waiting: dict[int, tuple[_socket.socket, _Query]] = {}  # by file descriptor
         self._joinable: dict[Any, _Query] = {}  # by the client's socket address
-        self._busy = trio.Event()  # set when a query is relayed; until then ``_sweep`` needs no timer
+        self._busy = trio.Event()  # set by a new query, so that ``_sweep`` has no timer while idle
         self._unsent: list[tuple[_socket.socket, bytes]] = []  # queries that ``flush`` will send
         self._replies: list[tuple[_Query, bytes]] = []  # replies that ``flush`` will send
 
@@ -99,7 +99,7 @@ class Relay:
             try:
                 sock.send(packet)
             except OSError:
-                if sock.fileno() in self._waiting:  # false if the query was dropped to make room
+                if sock.fileno() in self._waiting:  # false if the query was evicted, which closed its socket
                     self._fail(*self._waiting[sock.fileno()])
         for query, reply in self._replies:
             query.respond(reply)

@@ -19,7 +19,6 @@ class RecordShape(msgspec.Struct, frozen=True):
 
 
 def _show(cluster: Cluster, name: str) -> RecordShape:
-    """Describe one static DNS record."""
     return RecordShape(name, sorted(map(text_ip, cluster.part(StaticNames).get(name, ()))))
 
 

@@ -35,7 +35,7 @@ log = structlog.get_logger("meshd.dns")
 
 ALARM = AlarmKind("names", check="names")
 
-BEAT_S = 2.0  # interval of the redirect's heartbeats (two may be missed) and of rereading resolv.conf
+BEAT_S = 2.0  # how often meshd renews the redirect (which survives two misses) and rereads resolv.conf
 CHECK_S = 10.0  # interval of the check that other firewalls still accept DNS queries
 
 OPEN_QUERIES_MAX = 4096  # sockets for queries relayed over UDP; each holds at most 6 KiB of meshd's memory
@@ -70,7 +70,7 @@ class Resolver:
         return self._resolvers.redirected
 
     def check_redirect(self) -> None:
-        """Refresh the redirect now: a new network without a default route needs a reply routing rule."""
+        """Set the redirect up again now, because a new network may need a routing rule for DNS replies."""
         self._check_now.set()
 
     def refused(self) -> dict[str, int]:
@@ -163,7 +163,7 @@ class Resolver:
         except KernelError:
             self.redirect.stop()
             raise
-        await self.other_bridges.refresh()  # skips bridges whose firewall now drops the queries
+        await self.other_bridges.refresh()  # a firewall change may now block queries from Docker's bridges
         if not self._stopping:
             self.redirect.start(self.redirected)
         await cluster.reconciler.settled()

@@ -6,7 +6,10 @@ from typing import Generic, TypeVar
 T = TypeVar("T")
 
 PATIENCE_S = 2.5
-"""How long an item must be idle before its own client may evict it. This also breaks DNS forwarding loops."""
+"""How long a slot must be idle before its client may take it over for a new query or connection.
+
+The delay also breaks DNS forwarding loops, in which each query causes another.
+"""
 
 
 class Shares(Generic[T]):

@@ -64,7 +64,7 @@ class TcpServer:
 
         async def receive(stream: trio.SocketStream) -> bytes | None:
             packet = await _receive(stream)
-            # This per-client lock admits one message per event loop turn, so more connections gain nothing.
+            # Handle one message per client and event loop turn, so that many connections get no larger share.
             async with turn:
                 self._shares.touch(source, scope, trio.current_time())
                 scope.deadline = trio.current_time() + IDLE_S
@@ -91,7 +91,7 @@ class TcpServer:
                     if server is not None:
                         nursery.start_soon(copy_replies, await stack.enter_async_context(server))
                     elif route.flow is not None:
-                        return  # the server is unreachable; closing imitates a refused connection
+                        return  # the client's DNS server is unreachable, so close as if it had refused
                 if reply is None and server is not None:
                     await server.send_all(_framed(request))
                 else:

@@ -27,7 +27,7 @@ from meshd.dns.relay import Relay, Router
 QUERY_MAX_BYTES = 4096
 QUEUES_MAX = 64  # per-client sockets; beyond this, the least recently used one is closed
 QUEUE_BYTES = 1 << 20  # receive buffer of a client's socket: about 1,200 queries
-BATCH = 128  # queries handled before other tasks get their turn; at least BATCH_MIN from each socket
+BATCH = 128  # queries read before yielding to the event loop; split among the readable sockets
 BATCH_MIN = 4
 
 _SO_RCVBUFFORCE, _SO_MEMINFO = 33, 55  # asm-generic/socket.h
@@ -96,7 +96,7 @@ class UdpServer:
             if reply is not None:
                 answers.append((reply.pack(packet), peer))
             else:
-                most -= 3  # an uncached query is slower, so it uses more of the batch's budget
+                most -= 3  # an uncached query is slower, so it counts as four of the batch
                 unknown.append((packet, peer))
         self._queries["answered"] += len(answers)
         relayed = [each for each in unknown if not self._answer(*each, answers)]
@@ -171,7 +171,7 @@ class UdpServer:
     def _close_queue(self, client: str) -> None:
         fd = self._queues[client].fileno()
         with contextlib.suppress(OSError):
-            # Reconnect to port 1, so that the client's new queries go to the listening socket instead.
+            # Connect to a port that the client does not use, so that its queries go to the listening socket.
             self._queues[client].connect((client, 1))
         self._read(*self._sockets[fd], BATCH)
         del self._sockets[fd]
@@ -180,7 +180,7 @@ class UdpServer:
             self._refused["queue-full"] += _drops(sock)
 
     def _watch(self, sock: socket.socket, client: str) -> None:
-        with contextlib.suppress(PermissionError):  # may lack CAP_NET_ADMIN; the kernel doubles the size
+        with contextlib.suppress(PermissionError):  # needs CAP_NET_ADMIN; the kernel doubles the given size
             sock.setsockopt(socket.SOL_SOCKET, _SO_RCVBUFFORCE, QUEUE_BYTES // 2 if client else QUEUE_BYTES)
         self._epoll.register(sock, select.EPOLLIN)
         self._sockets[sock.fileno()] = sock, sock.getsockname(), client

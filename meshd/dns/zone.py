@@ -80,7 +80,8 @@ class Zone:
         if kind == message.PTR and (pointers := self._pointers(name, client)) is not None:
             return _answer(NOERROR if pointers else NXDOMAIN, pointers)
         if kind in _ADDRESS_BYTES:
-            # If a name has only the other family, answer NOERROR: after NXDOMAIN, musl discards A and AAAA.
+            # A name with only IPv4 addresses gets NOERROR for AAAA, and vice versa. After an NXDOMAIN for
+            # either type, musl would discard the other answer too.
             records = self._addresses(name, kind, client)
             for suffix in client.search:
                 if records is None and name.endswith(suffix):

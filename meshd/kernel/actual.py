@@ -92,8 +92,8 @@ def _links(
         value = linkdump.to_container_device(seen, mark) or linkdump.to_link(
             seen, by_index.get(seen.master), by_index.get(seen.peer)
         )
-        # A macvlan or ipvlan device that has not been moved into its container yet is listed under its
-        # current name, so that it can be deleted by that name.
+        # If a macvlan or ipvlan device is not in its container yet, list it under the name that it has now.
+        # Deleting it needs that name.
         if value is not None and value.name != seen.name:
             value = msgspec.structs.replace(value, name=seen.name)
         if seen.kind == "vlan":

@@ -53,8 +53,8 @@ and refills it between sends. With 1,000 in one send, each entry takes four time
 """
 # Entries per system call in a bulk write. Even if all fail, the errors (1 KiB each) fit the socket's buffer.
 PACKED_ROWS = 10 * RUN_ROWS
-# While this many FDB entries or more are written to one device, a socket filter drops the kernel's events for
-# them. Reading each event would cost the event loop 5 us.
+# If a bulk write has at least this many FDB entries for one device, a socket filter drops the kernel's events
+# for them. Reading each event would cost the event loop 5 us.
 FILLED_ROWS = 10_000
 
 Failures = list[tuple[Op, KernelError]]
@@ -251,7 +251,7 @@ class Applier:
         return answers
 
     def _noted(self, kind: type, ops: Sequence[Any], index: Index) -> list[bytes]:
-        """Pack the messages for ops, and register the events that they will cause as our own."""
+        """Pack the ops' netlink messages, and tell the event watcher that the resulting events are ours."""
         messages = MESSAGES[kind]
         if messages.events:
             self._echoes.rows(messages.events(ops, index))

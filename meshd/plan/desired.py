@@ -364,7 +364,7 @@ def host_end(view: View, id_: EndpointId, endpoint: Endpoint, network: Network) 
     """
     kernel, attachment = objects.Kernel(), view.attachments.get(id_)
     if attachment is None:
-        # The endpoint predates the last reboot, so its device is gone; it will be released soon.
+        # Without an attachment, the endpoint is from before the last reboot. It will be released soon.
         return kernel
     alias, mtu = names.alias(view.cluster, endpoint.network), network_mtu(view, network)
     is_host = attachment.netns_cookie == HOST_NETNS
@@ -400,8 +400,8 @@ def host_end(view: View, id_: EndpointId, endpoint: Endpoint, network: Network) 
 def _address_host(kernel: objects.Kernel, device: str, mine: Endpoint, network: Network) -> None:
     """Add the addresses of the host's own device, and routes to the subnets in which it has no address.
 
-    The routes are on-link: the gateway has the same MAC on every host, so it would lead back to this one. If
-    a subnet was added later, an existing container gets a route to it only when it is reattached.
+    The routes use no gateway, because each host is its own gateway: packets would come back to this host. An
+    existing container gets a route to a subnet that was added later only when it is reattached.
     """
     prefixes = [ipaddress.ip_network(subnet.cidr) for subnet in network.subnets]
     held = {

@@ -77,9 +77,10 @@ def _scope(network_device: str) -> bytes:
 def ended(
     claimants: Iterable[Element], deleted: Collection[Element], macs: Iterable[bytes]
 ) -> Iterator[Element]:
-    """Yield the set elements of link-local address claims whose endpoint or network has left this host.
+    """Yield the set elements that reserve link-local addresses for removed endpoints and networks.
 
-    ``deleted``: the elements just deleted. ``macs``: the MACs whose FDB entries were just deleted."""
+    ``deleted`` holds the set elements, and ``macs`` the MACs of the FDB entries, that were just deleted.
+    """
     gone = {*macs, *(key_fields(each)[1] for each in deleted if each.set == "macs")}
     ports = (device(each) for each in deleted if each.set == "scopes")
     networks = {_scope(port) for port in ports if port.startswith(names.VXLAN)}

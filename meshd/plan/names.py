@@ -27,9 +27,9 @@ instead.
 """
 
 NAME_TABLE = 7953
-"""The routing table that only the name server's answers use.
+"""The routing table with the routes into internal networks, which the main table lacks.
 
-It holds the routes into internal networks, which the main table lacks.
+Only the name server's answers use it, and packets that such a network sends to its own services.
 """
 
 FORWARDED_QUERY = "0:35"
@@ -49,12 +49,12 @@ other local processes. Setting it takes CAP_NET_ADMIN, and a veth clears it."""
 
 BRIDGE = "mo"
 HOST = BRIDGE + "x"
-"""The host's own devices share the bridges' prefix, so one pair of rules in other firewalls accepts both."""
+"""The name prefix of --host-access devices. Other firewalls' accept rules for "mo*" cover them too."""
 VXLAN, VETH, PEER, CONTAINER_DEVICE, SHIM, TUNNEL = "mv", "mh", "mp", "mu", "ms", "mw"
 SINK = "md"
 PREFIXES = (HOST, BRIDGE, VXLAN, VETH, PEER, CONTAINER_DEVICE, SHIM, TUNNEL, SINK)
 
-MAC_FOLLOWS = b"itsmac"  # precedes the MAC in an id that ``id_with_mac`` made
+MAC_FOLLOWS = b"itsmac"  # separates the old id's first bytes from the MAC in a rebuilt endpoint id
 LAN_TAIL = "lan"  # ends the alias of a LAN bridge
 CONTAINER_ALIAS_COLONS = 3
 
@@ -88,7 +88,7 @@ shim = _by_id(SHIM)
 It lacks the bridges' prefix because it leads to the LAN, so other firewalls need no accept rule for it.
 """
 container_device = _by_id(CONTAINER_DEVICE)
-"""Names an endpoint's macvlan or ipvlan device. Plans keep this name after the container renames it."""
+"""Names an endpoint's macvlan or ipvlan device. meshd keeps this name even if the container renames it."""
 
 tunnel = _by_id(TUNNEL)
 """Names the WireGuard device of encrypted networks, from the host's id.
@@ -100,7 +100,7 @@ sink = _by_id(SINK)  # drops the tunnel's packets while WireGuard is down; named
 
 
 def sink_peer(host_id: bytes) -> str:
-    """Name the veth peer of the ``sink`` device, which drops tunnel packets while WireGuard is down."""
+    """Name the veth peer of the device that drops the tunnel's packets while WireGuard is down."""
     return sink(bytes(byte ^ 0xFF for byte in host_id))
 
 
@@ -124,7 +124,7 @@ def endpoint_mac(endpoint: EndpointId) -> bytes:
 
 
 def id_with_mac(beginning: bytes, mac: bytes) -> EndpointId:
-    """Build an id for an endpoint whose record was lost, from which its existing names and MAC derive."""
+    """Build an id for an endpoint whose record was lost. The id yields the same device names and MAC."""
     return beginning + MAC_FOLLOWS + mac
 
 

@@ -37,7 +37,7 @@ class Part(msgspec.Struct):
 
     id: NetworkId
     kernel: Kernel = msgspec.field(default_factory=Kernel)
-    # Endpoint id -> why it has no FDB and neighbour entries. The network's id means that none has any.
+    # Why an endpoint has no FDB and neighbour entries, by its id. The network's id stands for all endpoints.
     omitted: dict[bytes, Finding] = {}
     disputed: set[EndpointId] = set()  # omitted endpoints whose address or MAC another endpoint has
     unknown: bool = False  # a record that the network needs is missing, so its kernel objects are left alone
@@ -133,7 +133,7 @@ def _rivals(part: Part, endpoints: Mapping[EndpointId, Endpoint]) -> list[Endpoi
 def _add_rows(
     part: Part, endpoints: Mapping[EndpointId, Endpoint], targets: Mapping[HostId, FdbTarget]
 ) -> None:
-    """Add all the endpoints' FDB entries, then all their neighbour entries, which is the faster order."""
+    """Add the endpoints' FDB entries and then their neighbour entries, which is faster than alternating."""
     fdb, neigh, device, bridge = part.kernel.fdb, part.kernel.neigh, part.device, part.bridge
     for of in endpoints.values():
         fdb[FdbKey(device, of.mac, "self")] = targets[of.host]
@@ -183,7 +183,10 @@ def remove_service(part: Part, id_: bytes) -> Kernel:
 
 
 def add_service_macs(part: Part, view: View) -> None:
-    """Add FDB entries for the services' MAC and, if a service is published, each host's ``entry_mac``."""
+    """Add FDB entries for the MAC that all services share, and for the MACs that hosts forward from.
+
+    A host uses such a MAC (``entry_mac``) only to forward the traffic of a published service.
+    """
     fdb = part.kernel.fdb
     fdb[FdbKey(part.device, SERVICES_MAC, "master")] = _ON_BRIDGE
     for host in view.hosts if view.served[part.id] else ():

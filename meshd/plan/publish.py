@@ -132,7 +132,7 @@ class PortIndex(Generic[Owner]):
         for protocol, stretch in _stretches(wanted):
             for owner, one in self._filed.get((protocol, stretch), ()):
                 port = one.clash(wanted)
-                # Two ranges may share several buckets. Report them only in that of their first common port.
+                # Two ranges may overlap in several buckets. Report the conflict once, in the first of those.
                 if port is not None and port // _STRETCH == stretch:
                     yield owner, one
 

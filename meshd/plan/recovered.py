@@ -215,7 +215,7 @@ def networks(kernel: Kernel, mark: str, me: HostId, now_ms: int) -> dict[Network
 
 
 def _network(kernel: Kernel, id_: NetworkId, bare: Network) -> Network:
-    """Complete ``bare`` from the kernel's state. Raises BadRequest if the result is not a valid network."""
+    """Return the network ``bare`` with its settings read from the kernel. Raises BadRequest if invalid."""
     bridge, host, vxlan = names.bridge(id_), names.host(id_), kernel.links.get(names.vxlan(id_))
     prefixes = sorted({*_prefixes(kernel, (bridge, host))}, key=lambda prefix: (prefix.version, prefix))
     held = [addr.ip for addr in kernel.addrs if addr.dev == bridge]
@@ -248,7 +248,6 @@ def _within(ips: Iterable[bytes], prefixes: list[Prefix]) -> list[vips.Ip]:
 
 
 def _keys(kernel: Kernel, sets: tuple[str, ...]) -> list[bytes]:
-    """Return the last field of each element of these sets."""
     return sorted(key_fields(of)[-1] for of in kernel.elements if of.set in sets)
 
 

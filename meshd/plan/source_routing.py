@@ -34,15 +34,14 @@ from meshd.plan.publish import readable
 from meshd.state.networks.lan import LAN_DRIVERS
 
 QUERIES, SERVERS, SPECIFIC, OWN = 32762, 32763, 32764, 32765
-"""Rule priorities. The main table's rule has 32766. A rule added later without a priority precedes them all.
-"""
+"""Routing rule priorities, just before the main table's 32766. Rules added without one come earlier."""
 
 MAIN = 254
 TABLES = 0x6D000000
-"""The first of meshd's table numbers.
+"""The lowest number of the routing tables that meshd creates in containers, one per interface name.
 
-There is one table per interface name, which the next interface of that name reuses. A detach does not enter
-the namespace, so the rules remain until then, pointing to a table that the kernel has emptied.
+A detach does not enter the container, so the interface's routing rules stay. They do no harm, because the
+kernel has emptied their table. The next interface with the same name reuses the table.
 """
 
 SERVER_PORTS = (1, 32767)

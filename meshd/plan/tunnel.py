@@ -17,7 +17,7 @@ from meshd.plan.objects import Finding
 from meshd.state.networks.encrypted import tunnel_room
 
 SITE = bytes.fromhex("fd6d65736864")  # a unique local prefix (RFC 4193) whose random part is "meshd"
-PREFIX_BITS = 80  # SITE and 32 bits of the cluster's id; the first 48 bits of a host's id follow
+PREFIX_BITS = 80  # a tunnel address is SITE, 32 bits of the cluster's id, and 48 bits of the host's id
 _ID_BYTES = 6
 LOCAL_TABLE = 255  # the routing table that the kernel consults first
 
@@ -88,7 +88,7 @@ class TunnelState(msgspec.Struct, frozen=True):
 
 ADDRESS = "address"  # this host's address on the WireGuard device
 MAIN_ROUTE = "main-route"  # the route into the tunnel, in the main table
-LOCAL_ROUTE = "local-route"  # the same route in the local table
+LOCAL_ROUTE = "local-route"  # the route into the tunnel, in the local table
 UNREACHABLE = "unreachable"  # a route in the main table that rejects packets while the device is down
 # A dead-end device and its route in the local table, which drop packets while WireGuard is down.
 SINK = "sink"
@@ -111,7 +111,7 @@ class Steps(msgspec.Struct, frozen=True):
 
 
 def prefix(address: bytes) -> bytes:
-    """Return the packed prefix of a tunnel address, padded with zeros."""
+    """Return the network address of a packed tunnel address, by setting the host's bits to zero."""
     return address[:-_ID_BYTES] + bytes(_ID_BYTES)
 
 

@@ -39,7 +39,7 @@ class View(msgspec.Struct, frozen=True):
     gossip_port: int  # used for both UDP and TCP
     # Hosts that have been failed for so long that their endpoints' FDB and neighbour entries are deleted.
     aged: frozenset[HostId] = frozenset()
-    source: "View | None" = None  # for a view made by ``narrow``: the live view that it was taken from
+    source: "View | None" = None  # for a copy made by ``narrow``: the original, which has all endpoints
     open_forward: bool = True  # meshd may add accept rules to other firewalls' forward chains
     bridges: Mapping[bytes, Bridge] = {}  # LAN bridges, by id
     # Endpoints that are being attached: the kernel is programmed before their records are written. ``frozen``
@@ -47,7 +47,7 @@ class View(msgspec.Struct, frozen=True):
     coming: Mapping[EndpointId, tuple[Endpoint, Attachment]] = {}
     kept: frozenset[NetworkId] = frozenset()  # networks that have running containers but no record
     bridge_netfilter: bool = False  # the kernel has br_netfilter
-    services: Mapping[bytes, Service] = {}  # by id; ``narrow`` filters these like endpoints
+    services: Mapping[bytes, Service] = {}  # by id; ``narrow`` keeps only those whose ids it is given
     served: Mapping[NetworkId, bool] = {}  # the networks with services, and whether any is published
 
     def frozen(self) -> "View":

@@ -41,11 +41,11 @@ FAMILY = "bridge"
 IN, OUT = "in", "out"
 
 ALL_PEERS = {4: 4, 6: 6}
-"""The number of the class of all peers, by IP version."""
+"""The class number that rules for any peer ("*") use in the kernel, by IP version."""
 OUTCOMES = {(IN, False): 1, (IN, True): 2, (OUT, False): 3, (OUT, True): 5}
 """The keys of the kernel's counters of denied packets, by (direction, audit mode)."""
 OVERFLOW = 7
-"""The key of the counter of packets whose UDP flow or TCP port was not remembered, because a set was full."""
+"""The key of the kernel counter that counts failures to remember a flow because a set was full."""
 FIRST_CLASS = 0x10000
 """The lowest number for a class of peers. Lower ones are reserved, as for ALL_PEERS and OUTCOMES."""
 
@@ -70,7 +70,7 @@ def _sets() -> dict[str, SetSpec]:
     sets = {
         "watched": _set(_PORT),  # the bridge ports of all isolated endpoints
         "macs": _set("ether_addr"),  # the MACs of the endpoints that are isolated and not merely audited
-        "related": _set(_PORT, _CLASS),  # (bridge port, class of peers) pairs that any rule connects
+        "related": _set(_PORT, _CLASS),  # (bridge port, class of peers) pairs that some rule applies to
         "serving": roles,
         "calling": roles,
         "totals": _set(_CLASS)._replace(learned=True, counted=True, size=16),
@@ -289,7 +289,7 @@ _ACCESSORY = Template("""
 		$cls set $own . $peer map @m_ranges$v iifname . $cls @m_related $cls set 0:0 accept
 	}
 """)
-"""ICMP errors and non-first fragments have no ports. They may go to peers that a rule links to the sender."""
+"""ICMP errors and later fragments have no ports, so any rule between the two ends lets them pass."""
 
 _DISCOVERY = (
     "icmpv6 type { nd-router-solicit, nd-router-advert, nd-neighbor-solicit, nd-neighbor-advert, "

@@ -26,16 +26,16 @@ K = TypeVar("K")
 V = TypeVar("V")
 
 _BY_ADDRESS = (Form.ANY, Form.OUTSIDE, Form.PREFIX)
-"""Selector forms that also match addresses without a record, and so get classes by address range."""
+"""The selectors that match by address, not by name or label: "*", ``outside`` and CIDRs."""
 
 _NOT_OUTSIDE = tuple(map(ipaddress.ip_network, ("224.0.0.0/4", "255.255.255.255", "fe80::/10", "ff00::/8")))
-"""Ranges that ``outside`` does not match, because they reach the network's endpoints (peers.address_peer)."""
+"""Multicast, broadcast and link-local ranges. They reach local endpoints, so ``outside`` excludes them."""
 
 _NUMBER = struct.Struct("!H2x")
 """A port number as the last field of a key. Only this field is repacked for each port of a range."""
 
 Targets = tuple[tuple[tuple[str, int], int], ...]
-"""The sorted items of Served.targets."""
+"""A service's port mapping in hashable form: sorted ((protocol, service port), backend port) pairs."""
 
 
 class Class(NamedTuple):
@@ -55,7 +55,7 @@ class Side(NamedTuple):
 
 
 class Opening(NamedTuple):
-    """The ports that a rule opens between one local endpoint and one class of peers. Owns set elements."""
+    """The ports that one rule opens between one local endpoint and one class of peers."""
 
     side: Side
     peers: Class
@@ -128,7 +128,7 @@ class NetworkElements:
         self._classes_with: Index[Selector, Class] = Index()
         self._sides: dict[Side, frozenset[Selector]] = {}
         self._sides_with: Index[tuple[str, Selector], Side] = Index()
-        # Finds openings by their side, class or permit.
+        # Finds the opened ports of a local endpoint's address, of a class of peers, or of a rule.
         self._openings: Index[Side | Class | Permit, Opening] = Index()
         self._stale_peers: set[Hashable] = set()
         self._stale_permits: set[Permit] = set()
@@ -224,7 +224,7 @@ class NetworkElements:
         self._sides_with.add(((side.way, each) for each in selectors - before), side)
 
     def _classify(self, key: Hashable) -> None:
-        """Map the addresses of an endpoint or service to their classes, if any selector singles them out."""
+        """Put the addresses of an endpoint or service into the classes of the selectors that match them."""
         addresses, targets = self._peers.get(key, ((), None))
         classes: dict[bytes, Class] = {}
         wanted: Elements = {}
@@ -232,7 +232,7 @@ class NetworkElements:
             selectors, version = self._policy.selectors.matching(peer), version_of(peer.ip)
             if targets is None:
                 selectors = frozenset(each for each in selectors if each.form not in _BY_ADDRESS)
-            else:  # a service's class also covers CIDRs and "*", because their classes lack its port mapping
+            else:  # a service keeps "*" and CIDRs in its own class, because only that class maps its ports
                 wanted[self._ruleset.key(f"services{version}", peer.ip)] = b""
             if key == HOST:
                 wanted[self._ruleset.key(f"checkers{version}", peer.ip)] = b""
@@ -262,7 +262,7 @@ class NetworkElements:
         self._ruleset.put((self._id, OUTSIDE), wanted)
 
     def _join(self, key: Hashable, classes: Iterable[Class]) -> None:
-        """Make ``key`` a member of exactly these classes. A class exists while it has a member."""
+        """Make the peer ``key`` a member of exactly these classes, and delete classes that become empty."""
         before, after = set(self._classes_of.pop(key, ())), set(classes)
         if after:
             self._classes_of[key] = tuple(after)
@@ -363,7 +363,7 @@ def address_ranges(
 ) -> Iterator[tuple[bytes, bytes, Class]]:
     """Split the CIDR and ``outside`` selectors into disjoint address ranges: (first, last, peer class)."""
     size = 4 if version == 4 else 16
-    spans: list[tuple[int, int, Selector | None]] = []  # (start, end, selector); None: a gap in ``outside``
+    spans: list[tuple[int, int, Selector | None]] = []  # (start, end, selector); None: not ``outside``
     for selector in selectors:
         if selector == OUTSIDE:
             spans.append((0, 1 << 8 * size, OUTSIDE))

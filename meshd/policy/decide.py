@@ -69,7 +69,7 @@ class Policy:
         rules: Mapping[bytes, Rule],
         services: Mapping[str, Served],
     ) -> "Policy":
-        """Build a complete policy."""
+        """Build a policy from a network's isolations, rules and services."""
         policy = cls()
         policy.services.update(services)
         policy.set_isolations(isolations)
@@ -79,7 +79,7 @@ class Policy:
 
     # --- changes --------------------------------------------------------------------------------------------
     def set_isolations(self, isolations: Mapping[bytes, Isolation]) -> None:
-        """Replace the isolations, of which a network has few."""
+        """Replace all of the network's isolations."""
         self.isolations = dict(isolations)
         self._isolated = {id_: _isolated(each) for id_, each in isolations.items()}
 

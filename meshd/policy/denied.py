@@ -97,7 +97,7 @@ async def answer(cluster: Cluster, body: bytes) -> Denials:
 
 
 def _named(cluster: Cluster, network: NetworkId, entries: list[Denied]) -> Iterator[tuple[DeniedFlow, int]]:
-    """Yield each denied flow with its packet count. Its IPv4 and IPv6 entries yield equal ``DeniedFlow``s."""
+    """Yield each denied flow with its packet count. The IPv4 and IPv6 forms of a flow compare equal."""
     policy, shown = cluster.part(Policies).of(network), cluster.networks.shown(network) or ""
     others = _parties(cluster, network, policy, {each.peer_ip for each in entries})
     outsiders = Counter(

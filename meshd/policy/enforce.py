@@ -22,7 +22,7 @@ REFUSED = AlarmKind("policy-refused", check="policy", fatal=True)
 LOST = AlarmKind("policy-lost", check="policy")
 FULL = AlarmKind("policy-flows-full", check="policy")
 
-PRUNE_S = 600.0  # how often to delete the TCP ports that the kernel has noted for formerly isolated endpoints
+PRUNE_S = 600.0  # how often the TCP ports of endpoints that are no longer isolated are deleted from the sets
 FULL_SHOWN_S = 300.0  # how long the FULL alarm lasts after the kernel last had no room to remember a flow
 
 

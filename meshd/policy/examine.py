@@ -83,7 +83,7 @@ class Scene(NamedTuple):
     def outcomes(
         self, source: Party, destination: Party, port: Ports, *, direct: bool = False
     ) -> Iterator[Outcome]:
-        """Decide the flows from one party to a port of another. ``direct`` is as for ``examine``."""
+        """Judge the flows between two ends. ``direct`` adds those that bypass the destination's service."""
         yield (usual := self._outcome(source, destination, port))
         if not usual.destination.service:
             return
@@ -96,7 +96,7 @@ class Scene(NamedTuple):
             yield self._outcome(source, destination._replace(service=""), each)
 
     def _entered(self, source: Party, destination: Party, asked: Ports) -> Ports:
-        """Translate a published host port to the service's port. Return any other ``asked`` unchanged.
+        """If ``asked`` is a port that the destination's service publishes, return the service port behind it.
 
         A number that is also a port of the service or its backends is not translated.
         """
@@ -129,7 +129,7 @@ class Scene(NamedTuple):
         return Outcome(source, destination, Ports(port.protocol, target, target), both)
 
     def parties(self, selector: Selector) -> list[Party]:
-        """Return one sample from each group of endpoints or addresses that match and have the same rights."""
+        """Return the endpoints and addresses that match. Of those with equal rights, keep only one."""
         kinds: dict[object, Party] = {}
         for party in self._all_parties(selector):
             peer, policy = party.peer, self.policy

@@ -46,7 +46,7 @@ def written(entry: Entry, before: Item | None, writer: HostId, *, local: bool, n
     """Return the record that adds a rule or an isolation. ``before`` is its tombstone, if there is one.
 
     The version is the wall-clock time, so that the record outranks an old tombstone that this host has
-    missed. A tombstone's version is only 1 above its record's, so it never removes a later re-creation.
+    missed. A tombstone's version is only 1 above the removed record's, so adding the entry again wins.
     """
     counter = max(now_ms, 0 if before is None else before.version.counter + 1)
     return Item(kind_of(entry, local=local), id_of(entry), Version(0, counter, writer), entry)
@@ -126,7 +126,7 @@ class Policies:
 
 
 def _in_force(items: Mapping[bytes, Item]) -> dict[bytes, Isolation]:
-    """Return the isolations to enforce. A tombstone counts only once the records it lists have arrived."""
+    """Return the isolations to enforce. A removed one stays until those listed in its tombstone arrive."""
 
     def has(id_: bytes, counter: int) -> bool:
         return id_ in items and items[id_].version.counter >= counter

@@ -25,7 +25,7 @@ class Served(NamedTuple):
     ips: tuple[bytes, ...] = ()  # the service's addresses
 
     def peer(self, ip: bytes = b"") -> Peer:
-        """Describe the service's address as one end of a flow, with the name or labels that it selects."""
+        """Describe the service's address as one end of a flow. It gets its backends' name or labels."""
         if self.backends.form is Form.LABELS:
             return Peer(Role.SERVICE, ip, labels=tuple(self.backends.value.split(",")))
         return Peer(Role.SERVICE, ip, names=(self.backends.value,))

@@ -87,7 +87,7 @@ def prefix_of(selector: Selector) -> ipaddress.IPv4Network | ipaddress.IPv6Netwo
 
 
 def matches(selector: Selector, peer: Peer) -> bool:
-    """Return whether a selector matches a peer. Services play no part: rules.expand resolves them."""
+    """Return whether a selector matches one end of a flow. A service's name counts as a plain name."""
     match selector.form:
         case Form.ANY:
             return True
@@ -108,7 +108,7 @@ class SelectorIndex:
 
     def __init__(self) -> None:
         self._uses: Counter[Selector] = Counter()
-        # The number of selectors per leading part of a label list: "a=1,b=2" counts under "a=1" and itself.
+        # How many selectors start with each list of labels: "a=1,b=2" counts under "a=1" and "a=1,b=2".
         self._label_paths: Counter[str] = Counter()
         self._lengths: Counter[tuple[int, int]] = Counter()  # (IP version, prefix length) of PREFIX selectors
 

@@ -111,7 +111,7 @@ class PolicyTables(Ruleset):
             self.put(("lost", network), kept)
 
     def release_lost(self) -> None:
-        """Drop the rules kept by ``keep_inherited`` once a network has isolation records or no such ports."""
+        """Drop the rules kept after a loss of records, once the network has records or lacks those ports."""
         ports = {each.host_if for each in self._attachments.values()} if self.lost else set()
         for network in [*self.lost]:
             if network in self.recorded or ports.isdisjoint(self.lost[network]):
@@ -119,7 +119,7 @@ class PolicyTables(Ruleset):
                 self.put(("lost", network), {})
 
     def _belongs(self, element: Element, network: NetworkId) -> bool:
-        """Return whether a set element found at start-up serves this network's bridge ports in ``lost``."""
+        """Return whether a set element found at start-up belongs to this network, whose policy is lost."""
         if port := port_of(element):
             return port in self.lost[network]
         if element.set == "macs" or element.set.startswith(("resolvers", "checkers")):
@@ -158,7 +158,7 @@ class PolicyTables(Ruleset):
         return self._coming[id_][0] if id_ in self._coming else self._endpoints.get(id_)
 
     def _on(self, network: NetworkId, recorded: Iterable[EndpointId]) -> set[EndpointId]:
-        """Return the ids in ``recorded``, plus those of endpoints still being attached to a network."""
+        """Return the endpoint ids in ``recorded``, plus those that are being attached to ``network``."""
         return {*recorded, *(id_ for id_, (each, _) in self._coming.items() if each.network == network)}
 
     def _flush(self) -> None:

@@ -38,10 +38,10 @@ class Balancer:
         self.publishers: dict[HostPort, set[ServiceId]] = {}
         """The services that publish each port. There are several only if hosts acted concurrently."""
         self.closed: set[HostPort] = set()
-        """Published ports that are, or may be, taken on this host. Call ``refresh_port`` after a change."""
+        """Published ports not forwarded because they may be taken. Call ``refresh_port`` after a change."""
         self.stale_flows = flows.StaleFlows()
         self.gone: set[bytes] = set()
-        """The addresses of other hosts' backends that were detached since conntrack was last swept."""
+        """The addresses of detached remote backends, whose conntrack entries have yet to be deleted."""
         # Each service's present and former backends. If a service's selector no longer matches an endpoint,
         # the endpoint stays here until it is detached, so that its open connections keep working.
         self._routed: dict[ServiceId, dict[EndpointId, Endpoint]] = {}
@@ -115,7 +115,6 @@ class Balancer:
             self.published.put("hosts", in_published)
 
     def _replace(self, id_: ServiceId, before: Service | None, service: Service | None) -> None:
-        """Update the lookup tables and set elements after a service's record has changed."""
         known = service or before
         if known is None:
             return

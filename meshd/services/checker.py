@@ -166,7 +166,7 @@ class Checker:
             log.info("health changed", endpoint=endpoint.name, check=str(check), result=failure or "passes")
 
     async def _write(self, id_: EndpointId, change: Callable[[Endpoint], Endpoint]) -> bool:
-        """Change the endpoint's record. Return False if that failed and should be repeated."""
+        """Change the endpoint's record. Return False if that failed and should be retried."""
         if not state_is_current(self._cluster):
             # This host's records may come from a backup. An update could then revive a deleted endpoint.
             return False

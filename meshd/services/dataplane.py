@@ -35,7 +35,7 @@ class DataPlane:
         self._changed = trio.Event()
         self._chores = trio.Event()
         self._tidying = trio.Lock()
-        self._free: set[HostPort] = set()  # published ports that were free when this daemon opened them
+        self._free: set[HostPort] = set()  # published ports that no program used when forwarding began
         self._ports_due = False
         self._alarmed: set[HostPort] = set()
         self._ruled: set[str] = set()  # internal networks' bridges that have routing rules
@@ -46,7 +46,7 @@ class DataPlane:
         if self._running:  # defer, so that a burst of endpoint records recomputes each service only once
             self._dirty[id_] = None
             self._changed.set()
-        else:  # at start-up, do not defer: the reconciler would delete the set elements not yet computed
+        else:  # at start-up, compute at once, or the reconciler would delete the service's set elements
             self._refresh(id_)
 
     def follow_hosts(self) -> None:

@@ -53,7 +53,7 @@ class Connections(msgspec.Struct, frozen=True):
 
 class _Question(msgspec.Struct, frozen=True):
     endpoint: bytes
-    draining: bool  # for DRAIN, the state to set; for CONNECTIONS, the state that the asking host knows
+    draining: bool  # DRAIN: the new state. CONNECTIONS: if set, the answering host must know of the drain
 
 
 async def set_draining(cluster: Cluster, id_: EndpointId, *, draining: bool) -> Drained:
@@ -83,7 +83,10 @@ async def _set_here(cluster: Cluster, id_: EndpointId, draining: bool) -> Draine
 
 
 def _changed(draining: bool, endpoint: Endpoint) -> Endpoint:
-    """Set ``draining``. Undraining also clears STOPPING, in case the container survived its stop signal."""
+    """Return the endpoint with ``draining`` set. Undraining also clears the health state STOPPING.
+
+    That recovers a container that was sent a stop signal but kept running.
+    """
     survived = not draining and endpoint.health == Health.STOPPING
     return msgspec.structs.replace(endpoint, draining=draining, health="" if survived else endpoint.health)
 
@@ -92,8 +95,8 @@ async def connections(cluster: Cluster, id_: EndpointId) -> Connections:
     """Count an endpoint's connections on all live hosts that can have some. Raises NotFound."""
     endpoint, table, hosts = _endpoint(cluster, id_), cluster.part(ServiceTable), {*cluster.alive()}
     published = any(table[each].published for each in table.selecting(id_))
-    # Hosts outside the network see connections only to a published service, and never to a bridge network's
-    # endpoint, which has no cluster-wide record.
+    # Ask only the hosts on the endpoint's network, unless it is a backend of a cluster-wide service with a
+    # published port. Such a service accepts connections on every host.
     if not published or cluster.store.get(Kind.ENDPOINT, id_) is None:
         hosts &= cluster.endpoints.hosts_on(endpoint.network)
     question = _Question(id_, endpoint.draining)

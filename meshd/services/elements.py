@@ -14,7 +14,7 @@ from meshd.services.spec import PROTOCOLS, PortMap, port_maps
 from meshd.services.table import Backend
 
 ZONES = range(0x1000, 0x4000)
-"""Conntrack zones, one per host. They also serve as packet marks, so they avoid kube-proxy's mark bits."""
+"""The conntrack zones for other hosts. Each is also a packet mark, so they avoid kube-proxy's bits."""
 
 _SCORES = struct.Struct(f"!{AFFINITY_SLOTS}I")
 
@@ -146,7 +146,7 @@ def zones(hosts: Iterable[HostId]) -> dict[HostId, int]:
 
 
 def of_entry_hosts(rules: Ruleset, published: Ruleset, hosts: Iterable[HostId]) -> tuple[Elements, Elements]:
-    """Return each ruleset's elements for the other hosts that forward clients to this host's backends."""
+    """Return both rulesets' elements that send replies back to whichever host forwarded the request."""
     in_rules: Elements = {}
     in_published: Elements = {}
     for host, zone in zones(hosts).items():

@@ -21,7 +21,7 @@ Target = tuple[bytes, int]
 """A backend's address and port."""
 
 REFUSED: dict[int, Target] = {ip.version: (ip.packed, 0) for ip in map(ip_address, NAME_SERVERS)}
-"""Where an internal network's flows are sent while the service has no active backend (rules.py)."""
+"""The dead end (port 0) to which an internal network's flows go if a service has no active backend."""
 
 
 class Frontend(NamedTuple):
@@ -38,7 +38,7 @@ Targets = dict[Frontend, frozenset[Target]]
 def targets(
     service: Service, ports: Iterable[PortMap], backends: Sequence[Backend], *, host: bool
 ) -> Targets:
-    """Return the backends that may keep their UDP flows. ``host`` is true if ``ports`` are published."""
+    """Map each UDP port to the backends that keep their flows. With ``host``, ``ports`` are host ports."""
     udp = [port for port in ports if port.protocol == "udp"]
     found: Targets = {}
     for ip in service.ips if udp else ():

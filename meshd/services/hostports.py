@@ -14,7 +14,7 @@ from meshd.runtime.cluster import Cluster
 from meshd.services.spec import PROTOCOLS, port_maps
 
 QUERY = "service-ports"
-ANSWERED_WITHIN_S = 3.0  # wait for each host's answer; a slower host checks the ports once it has the service
+ANSWERED_WITHIN_S = 3.0  # how long to wait for a host; a slow one checks the ports later by itself
 ASKED_AT_ONCE = 32
 NAMED_MAX = 5  # limit on the hosts named in one error or warning
 

@@ -22,7 +22,7 @@ from meshd.state.store import Change
 
 CAPABILITY = "services"
 LIST_THEM = "meshctl service ls lists the services"
-HIGHEST_TRIES = 1 << 16  # how many addresses ``_highest_free`` examines before it gives up
+HIGHEST_TRIES = 1 << 16  # how many addresses are tried, from the top, for a bridge network's service
 
 
 class Outcome(NamedTuple):
@@ -224,7 +224,8 @@ def _lost(tables: Tables, item: Item) -> bool:
 def _highest_free(cluster: Cluster, layout: Layout, network: Item) -> int | None:
     """Return a bridge network's highest free address index, for a new service.
 
-    An earlier version of meshd ignores services, but would give this address to an endpoint last.
+    After a rollback, an earlier version of meshd considers the address free. But it assigns the highest
+    address last, so a clash is unlikely.
     """
     use, now = cluster.usage.of(network.id), cluster.now()
     for part in layout.spaces:

@@ -25,7 +25,7 @@ REMOVAL = 1 << 62  # the ``Version.counter`` of a tombstone
 
 
 def reservation(book: GrantBook, network: bytes, index: int, me: HostId) -> Item:
-    """Build the grant that sets an index aside for a service. ``me`` must own the index."""
+    """Build the grant that reserves the address number ``index`` for a service. ``me`` must own it."""
     owner, leaf = book.block_of(network, index) or (None, None)
     if leaf is None or owner != me:
         raise ValueError("only its owner can reserve an index")
@@ -33,7 +33,7 @@ def reservation(book: GrantBook, network: bytes, index: int, me: HostId) -> Item
 
 
 def release(service: Service) -> Item:
-    """Build the grant that returns a service's index to the host that created the service."""
+    """Build the grant that returns a service's address to the host that created the service."""
     return grant_item(Grant(service.network, service.index, 1, service.creator, SERVICES, service.grant))
 
 

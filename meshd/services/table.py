@@ -20,7 +20,7 @@ ServiceId = bytes
 State = Literal["ready", "unhealthy", "draining", "failed"]
 
 _Index = dict[NetworkId, dict[str, set[bytes]]]
-"""Service or endpoint ids, by network and term. A term is a label or a name; only labels contain "="."""
+"""Maps a network, and then a label ("key=value") or a name, to the ids of services or endpoints."""
 
 
 class Backend(NamedTuple):
@@ -34,7 +34,7 @@ class Backend(NamedTuple):
 
 
 def service_id(network: NetworkId, name: str) -> ServiceId:
-    """Return a service's id. Hosts that create the same service concurrently write the same record key."""
+    """Return a service's id, a hash of its network and name, so that every host computes the same one."""
     return hashlib.blake2b(network + name.encode(), digest_size=ID_BYTES, person=b"meshd service").digest()
 
 
@@ -60,8 +60,8 @@ class ServiceTable(Mapping[ServiceId, Service]):
         # All service records, even those whose network is unknown here.
         self._records: dict[NetworkId, dict[ServiceId, Service]] = {}
         self._services: dict[ServiceId, Service] = {}
-        # Service ids by one label of their selector (the least used one), or by name if they have no
-        # selector.
+        # Finds the services that may select an endpoint. Each is filed under one label of its selector (the
+        # one with the fewest services), or under its name if it has no selector.
         self._by_term: _Index = {}
         self._term: dict[ServiceId, str] = {}
         self._endpoints_by_term: _Index = {}  # only for networks that have services

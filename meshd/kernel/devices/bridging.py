@@ -21,7 +21,7 @@ SYSFS = Path("/sys/class/net")
 
 
 def described(seen: linkdump.LinkInfo, master: linkdump.LinkInfo | None) -> dict[str, Any]:
-    """Return the ``Nic`` fields that can be derived from a device and its master alone."""
+    """Return the ``Nic`` fields that need only the device itself and its bridge or bond (``master``)."""
     return {
         "name": seen.name, "index": seen.ifindex, "kind": seen.kind, "alias": seen.alias,
         "mtu": seen.mtu, "mac": seen.mac, "up": seen.up, "carrier": bool(seen.flags & linkdump.IFF_LOWER_UP),
@@ -50,7 +50,7 @@ class Bridging:
         )
 
     def sharing(self, index: int) -> list[Upper]:
-        """Return the macvlans and ipvlans on a NIC; with any, it cannot join a bridge. Raises KernelError."""
+        """Return a NIC's macvlans and ipvlans, which keep it from joining a bridge. Raises KernelError."""
         kinds = (*uppers.MACVLANS, *uppers.IPVLANS)
         return [upper for upper in uppers.visible(self._netlink, index) if upper.kind in kinds]
 

@@ -84,7 +84,7 @@ class ConfigItem(NamedTuple):
 
 
 def _dump(link: netlink.Netlink, kind: int, selection: bytes) -> Iterator[frames.Parsed]:
-    """Dump all items of one kind, given as its RTM_NEW* number. The matching RTM_GET* number is 2 higher."""
+    """Dump all items whose RTM_NEW* number is ``kind``. The RTM_GET* number is always 2 higher."""
     return frames.parse(link.dump(frames.request(kind + 2, 0, selection)), kind, _HEADS[kind])
 
 
@@ -123,7 +123,7 @@ def _route(head: tuple[int, ...], said: dict[int, bytes], index: int) -> Iterato
     table = frames.number(said.get(RTA_TABLE)) or table
     automatic = table == RT_TABLE_LOCAL and protocol == hostroutes.RTPROT_KERNEL
     if flags & RTM_F_CLONED or automatic or RTA_NH_ID in said:
-        return  # a route that uses a nexthop object moves with that object
+        return  # skip cached and automatic routes, and those that move with their nexthop object
     head = (*head[:8], flags & RTNH_F_ONLINK)
     if len(said.get(RTA_CACHEINFO, b"")) >= _ROUTE_CACHE.size:
         _, _, expires = _ROUTE_CACHE.unpack_from(said[RTA_CACHEINFO])
@@ -185,7 +185,7 @@ def is_link_local(thing: ConfigItem) -> bool:
 
 
 def keys(things: Iterable[ConfigItem]) -> set[tuple[object, ...]]:
-    """Return the ``key`` of each item."""
+    """Return the items' identities, for comparing items of different devices."""
     return set(map(key, things))
 
 
@@ -206,7 +206,7 @@ def is_v6_address(thing: ConfigItem) -> bool:
 
 
 def address_of(thing: ConfigItem) -> bytes:
-    """Return an address's packed form."""
+    """Return the packed IP address of an item that is an address."""
     return thing.get(IFA_LOCAL) or thing.get(IFA_ADDRESS)
 
 
@@ -246,7 +246,6 @@ def drop(things: Iterable[ConfigItem], device: Device) -> list[bytes]:
 
 
 def _rank(thing: ConfigItem) -> int:
-    """Return the sort order: addresses, nexthop objects, direct routes, gateway routes, neighbours."""
     if thing.kind != NEWROUTE:
         return {NEWADDR: 0, NEWNEXTHOP: 1, NEWNEIGH: 4}[thing.kind]
     return 3 if thing.get(RTA_GATEWAY) or thing.get(RTA_VIA) or thing.get(RTA_MULTIPATH) else 2
@@ -303,7 +302,7 @@ def _message(thing: ConfigItem, kind: int, flags: int, source: Device, target: D
         head = (head[0], target.number, *head[2:])
     elif thing.kind == NEWNEXTHOP:
         attrs[NHA_OIF] = _U32.pack(target.number)
-        if NHA_ENCAP in attrs:  # the kernel requires the nested flag
+        if NHA_ENCAP in attrs:  # the kernel accepts this attribute only with NLA_F_NESTED
             attrs[NHA_ENCAP | frames.NESTED] = attrs.pop(NHA_ENCAP)
     else:
         if RTA_OIF in attrs:

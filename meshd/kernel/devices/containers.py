@@ -35,7 +35,7 @@ class ContainerDevices:
         self.found: dict[str, tuple[int, int]] = {}
 
     def expected(self) -> None:
-        """Note that an endpoint's macvlan or ipvlan was created, so that ``look`` must search again."""
+        """Note that an endpoint's macvlan or ipvlan was created, so that namespaces are searched again."""
         self._any = True
 
     def look(self) -> list[LinkInfo]:
@@ -75,7 +75,7 @@ class ContainerDevices:
         (error,) = self._netlink.transact([lanlinks.delete_there(index, nsid)])
         if error is None:
             return None
-        self.look()  # the nsid or ifindex may have been stale
+        self.look()  # check whether the device still exists, perhaps at another nsid or ifindex
         return error if name in self.found else None
 
     def ends_at(self, pid: int, ifname: str, head: str) -> list[str]:

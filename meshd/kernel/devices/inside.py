@@ -32,11 +32,11 @@ class Step(NamedTuple):
 
     inside: bool  # send the message in the container's namespace, not in the host's
     what: str  # the error text to report if the step fails
-    # The netlink request. If it is empty, the caller sets sysctls on the interface instead. For a required
-    # step it enables IPv6, which container runtimes disable. For an optional step it makes the kernel
-    # announce the interface's addresses to the LAN.
+    # The netlink request. An empty one tells the caller to set a sysctl on the interface instead. If the step
+    # is required, the sysctl enables IPv6, which container runtimes disable. If it is ``optional``, the
+    # sysctl makes the kernel announce the interface's addresses to the LAN.
     message: bytes
-    # The offset in ``message`` at which the caller writes the ifindex that it last looked up; 0 for none.
+    # Where in ``message`` the caller inserts the ifindex that an earlier step has looked up; 0 for nowhere.
     index_at: int = 0
     # The offset in ``message`` at which the caller writes the namespace's file descriptor; 0 for none.
     namespace_at: int = 0
@@ -162,7 +162,7 @@ def shape(host_if: str, ifname: str, ingress: tuple[int, int], egress: tuple[int
 
 
 def _link(flags: int, more: bytes) -> bytes:
-    """Pack an RTM_NEWLINK request with ifindex 0, to be filled in later unless ``more`` names the link."""
+    """Pack an RTM_NEWLINK request. Its ifindex is filled in later, unless ``more`` names the device."""
     return frames.request(RTM_NEWLINK, frames.ACK, linkdump.IFINFOMSG.pack(0, 0, 0, flags, flags) + more)
 
 
@@ -254,7 +254,7 @@ def pack_rule(kind: int, version: int, rule: Rule) -> bytes:
 
 
 def _route(ifname: str, route: Route, index: int = 0) -> Step:
-    """Add a route on the ifindex ``index`` or, if that is 0, on the link that the caller last looked up."""
+    """Return the step that adds a route. If ``index`` is 0, the sending process inserts the ifindex."""
     ip, on_link = route.dst.network_address.packed, route.via is None and route.dst.version == 4
     body = hostroutes.unicast(ip, route.dst.prefixlen, hostroutes.RTPROT_STATIC, on_link=on_link)
     body += frames.u32(hostroutes.RTA_OIF, index)

@@ -27,8 +27,8 @@ IPV4_DEVCONF_ROUTE_LOCALNET = 26  # from linux/ip.h; numbering starts at 1, so i
 NARROW = {8: 2, 18: 2, 19: 1}
 """The IPv4 sysctls that a device gets if Link.narrow is set, as IPV4_DEVCONF_* -> value.
 
-rp_filter is loose because replies use the other of two devices. arp_announce and arp_ignore stop Linux from
-answering ARP on every device for all of the host's addresses.
+rp_filter is loose, because a reply may arrive on a different device than its request left by. arp_announce
+and arp_ignore stop Linux from answering ARP on every device for all of the host's addresses.
 """
 
 ACCEPT_LOCAL = {8: 2, 23: 1}
@@ -112,7 +112,7 @@ class LinkInfo(NamedTuple):
 
     @property
     def localnet(self) -> bool:
-        """Return whether route_localnet is on. Only bridges and the host's overlay interfaces count."""
+        """Return whether this is a bridge or a --host-access device that has route_localnet on."""
         on = self.knob(IPV4_DEVCONF_ROUTE_LOCALNET) != 0
         return on and (self.kind == "bridge" or self.name.startswith(names.HOST))
 

@@ -71,7 +71,7 @@ class Links:
         if as_port is None:
             return True
         if not found[port].flags & linkdump.IFF_LOWER_UP:
-            return False  # no carrier yet, even if the new port's state already says "forwarding"
+            return False  # the carrier is missing; a new port can report "forwarding" even then
         state = frames.number(as_port.get(linkdump.IFLA_BRPORT_STATE))
         return state == linkdump.BR_STATE_FORWARDING and bridge in found and found[bridge].running
 
@@ -95,7 +95,7 @@ class Links:
         """Delete devices. A missing device counts as success; one without meshd's alias is an error."""
         found = self._get(wanted)
         outcome: list[KernelError | None] = [None] * len(wanted)
-        doomed: dict[int, int] = {}  # maps a position in ``outcome`` to the ifindex to delete
+        doomed: dict[int, int] = {}
         for i, name in enumerate(wanted):
             seen = found.get(name)
             if seen is None:
@@ -150,7 +150,10 @@ class Links:
     def _ensure_turn(
         self, links: Sequence[Link], peers: Mapping[str, PeerSpec]
     ) -> Iterator[tuple[Link, KernelError | None]]:
-        """Create or adjust independent devices. Yield each new or failed one with its error, if any."""
+        """Create or adjust devices that do not depend on each other. Yield (device, error or None).
+
+        An existing device is yielded only if it could not be adjusted.
+        """
         found = self._get([link.name for link in links] + [link.parent for link in links if link.parent])
         masters = {name: self._netlink.index_of(name) for name in {link.master for link in links} if name}
         todo: list[tuple[Link, int, list[bytes]]] = []  # each device, its master's ifindex and its requests

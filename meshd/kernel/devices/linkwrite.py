@@ -242,7 +242,6 @@ def _vxlan(vxlan: Vxlan, df: bool) -> bytes:
 
 @functools.cache
 def _port(port: Port) -> bytes:
-    """Pack a bridge port's flags. The result is cached, because there are few combinations."""
     flags = b"".join(
         frames.attribute(at, bytes([getattr(port, field)])) for field, at in linkdump.PORT_FLAGS.items()
     )

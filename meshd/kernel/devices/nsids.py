@@ -14,12 +14,12 @@ from meshd.kernel.netlink import frames, netlink
 RTM_NEWNSID, RTM_GETNSID = 88, 90
 NETNSA_NSID, NETNSA_PID, NETNSA_FD = 1, 2, 3
 NAMED = Path("/run/netns")
-_RTGENMSG = struct.Struct("4x")  # family, padded
+_RTGENMSG = struct.Struct("4x")  # struct rtgenmsg: the address family, padded
 _S32 = struct.Struct("=i")
 
 
 def known(link: netlink.Netlink) -> list[int]:
-    """Return all assigned ids. Raises KernelError."""
+    """Return the ids of all network namespaces that this one has an id for. Raises KernelError."""
     return [nsid for nsid in _ids(link.dump(_request(RTM_GETNSID))) if nsid >= 0]
 
 

@@ -33,7 +33,7 @@ BRIDGE_V6_SETTLE_STEP_S = 0.001
 _THERE = (errno.EEXIST,)
 _AWAY = (errno.ENOENT, errno.ESRCH, errno.EADDRNOTAVAIL, errno.ENODEV)
 _ANY = (*range(1, 134),)  # every Linux errno, for steps whose failure is harmless
-_LINK_STEPS, _LINK_STEPS_BYTES = 4, 1024  # count and size of the requests that change a NIC and its bridge
+_LINK_STEPS, _LINK_STEPS_BYTES = 4, 1024  # the room in a batch for changing the NIC and the bridge
 _NAMED_MAX = 4  # an error message lists at most this many addresses and routes
 
 _Step = tuple[bytes, tuple[int, ...], str]

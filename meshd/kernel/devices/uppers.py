@@ -28,7 +28,7 @@ INVALID_NAME = "m/trial"
 
 
 def visible(link: netlink.Netlink, index: int) -> Iterator[Upper]:
-    """Yield the upper devices of an ifindex, reading namespaces only as needed. Raises KernelError."""
+    """Yield the devices stacked on an interface, in all visible namespaces. Raises KernelError."""
     for seen in linkdump.read(link):
         if _lower(seen) == index and not seen.elsewhere:
             yield Upper(seen.kind, seen.name, seen.mode)
@@ -43,14 +43,14 @@ def ipvlan_on(link: netlink.Netlink, index: int) -> Upper | None:
     parent = linkdump.get(link, "", index)
     if parent is None:
         return None
-    if parent.kind in IPVLANS:  # a new ipvlan would be created on this ipvlan's own parent
+    if parent.kind in IPVLANS:  # a new ipvlan would go on the same NIC as this ipvlan
         return Upper(parent.kind, parent.name, parent.mode)
     (error,) = link.transact(
         [lanlinks.new_container_device(INVALID_NAME, "macvlan", "bridge", index, 0, None)]
     )
     refusal = error.errno if error else 0
-    # EINVAL means that the kernel only objected to the name, so the interface has no ipvlan. That does not
-    # hold if the interface is itself a macvlan, because the kernel then checks the device below it.
+    # The request above always fails, because of its invalid name. EINVAL means that nothing else was wrong,
+    # so the interface has no ipvlan. On a macvlan this proves nothing: the kernel checks its parent instead.
     if refusal == errno.EINVAL and parent.kind not in MACVLANS:
         return None
     hidden = Upper("ipvlan") if refusal == errno.EBUSY else None
@@ -82,7 +82,6 @@ def _in_namespaces(link: netlink.Netlink, index: int, namespaces: list[int]) -> 
 
 
 def _lower(seen: LinkInfo) -> int:
-    """Return the ifindex of the device that this one is stacked on, or 0."""
     if seen.kind == "vxlan":
         return frames.number(seen.data.get(IFLA_VXLAN_LINK))
     return seen.peer if seen.kind in STACKED else 0

@@ -37,8 +37,8 @@ CTA_PROTO_NUM, CTA_PROTO_SRC_PORT, CTA_PROTO_DST_PORT = 1, 2, 3
 CTA_FILTER_ORIG_FLAGS, CTA_FILTER_REPLY_FLAGS = 1, 2
 FILTER_SRC, FILTER_DST, FILTER_PROTOCOL, FILTER_DST_PORT = 1 << 0, 1 << 1, 1 << 3, 1 << 5
 NEAR_BYTES = {4: 3, 16: 8}
-"""The prefix length in bytes, by address length. Searching a dump for one prefix covers many addresses."""
-MARKS_MAX = 64  # above this many addresses and ports, parsing a whole dump is faster than searching it
+"""The length in bytes of the prefix to search a dump for, by address length: /24 and /64."""
+MARKS_MAX = 64  # with more addresses and ports to search for, it is faster to parse the whole dump
 CTA_PROTOINFO, CTA_PROTOINFO_TCP, CTA_PROTOINFO_TCP_STATE = 4, 1, 1
 TCP_OPEN = (b"\x02", b"\x03")  # TCP_CONNTRACK_SYN_RECV and TCP_CONNTRACK_ESTABLISHED
 
@@ -171,7 +171,7 @@ def _asked(tracked: ConntrackEntry) -> tuple[int, int]:
 
 
 def _few(marks: Collection[bytes]) -> Collection[bytes]:
-    """Return the search strings ``marks`` or, if there are too many, b"", which matches every buffer."""
+    """Return the byte strings to search a dump for. If there are too many, return one that matches all."""
     return marks if len(marks) <= MARKS_MAX else (b"",)
 
 

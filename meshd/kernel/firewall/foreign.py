@@ -18,7 +18,7 @@ from meshd.plan.host.verdicts import Packet
 
 NFTA_TABLE_OWNER = 7
 ANY_BRIDGE = names.BRIDGE + "?" * names.NAME_HEX
-"""Stands for any future bridge of ours when rules are evaluated. Only a wildcard rule matches this name."""
+"""A made-up bridge name, to test whether other firewalls' rules would match a future bridge of ours."""
 
 _ABOUT = "reading other tables' chains"
 
@@ -70,7 +70,7 @@ def is_owned(family: str, table: str) -> bool:
 
 
 class Sender(NamedTuple):
-    """The containers on one bridge, as a source of IPv4 or IPv6 packets to evaluate firewall rules for."""
+    """The containers on one bridge, as the source of test packets for other firewalls' rules."""
 
     bridge: str
     family: str  # ip or ip6

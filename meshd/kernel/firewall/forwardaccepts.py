@@ -33,7 +33,7 @@ PURPOSE = "open_forward"
 COMMENT = f"{names.MARK}: {PURPOSE}"
 _SOMEBODYS = re.compile(rf"{names.MARK}(-\d+)?: {PURPOSE}")
 PLACES = tuple((way, f"{names.BRIDGE}*") for way in ("iifname", "oifname"))
-"""The matches of our two accept rules: packets from and to our bridges and host devices on overlays."""
+"""What our two accept rules match: packets from and to our bridges and --host-access devices."""
 _FORMER = tuple((way, "mx*") for way in ("iifname", "oifname"))
 """The matches of earlier versions' accept rules for host devices (then named mx*). Such rules are removed."""
 OWNED = "the chain drops containers' outbound traffic, and only the program that owns its table can edit it"
@@ -118,7 +118,7 @@ class ForwardAccepts:
         return {chain: state for chain, state in found.items() if state.shut or state.accepts}
 
     def _outbound_drop(self, chain: dict[str, Any]) -> verdicts.Verdict | None:
-        """Return the chain's verdict if, for some bridge, it drops the packets to every uplink; else None."""
+        """Return the chain's drop verdict if it cuts one of our bridges off from all uplinks, else None."""
         table = foreign.Table(self._echoes, chain["family"], chain["table"])
         senders, uplinks = foreign.topology()
         for sender in senders:
@@ -168,12 +168,12 @@ class ForwardAccepts:
         return next((place for place in known if place == (way, match.get("right"))), None)
 
     def _accepts(self, rules: list[dict[str, Any]]) -> int:
-        """Count our accept rules. If the number is right but not the rules, add 1 to trigger a repair."""
+        """Count our accept rules in a chain. Two wrong rules count as three, so that they get repaired."""
         found = sorted(place for rule in rules if (place := self._place(rule)) is not None)
         wrong = len(found) == FORWARD_ACCEPTS and found != sorted(PLACES)
         return FORWARD_ACCEPTS + 1 if wrong else len(found)
 
 
 def _is_comment(part: dict[str, Any]) -> bool:
-    """Return whether an expression is iptables' comment match. An unnamed extension is assumed to be one."""
+    """Return whether an expression is iptables' comment match, or an extension that nft does not name."""
     return "xt" in part and (not isinstance(part["xt"], dict) or part["xt"].get("name") == "comment")

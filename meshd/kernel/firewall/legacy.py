@@ -70,9 +70,9 @@ INTERFACE_BYTES = 16
 class Rule(NamedTuple):
     """One iptables rule, reduced to the conditions that we can evaluate."""
 
-    certain: bool  # we can evaluate the rule: it matches only on the interfaces and the destination
+    certain: bool  # the rule matches only on interfaces and destination, so meshd can evaluate it
     into: bytes  # the prefix that the input interface's name must have; b"" matches any
-    out: bytes  # the same for the output interface
+    out: bytes  # the prefix that the output interface's name must have
     target: str  # the target's name, or "" for the standard target, which has a ``verdict``
     verdict: int
     next: int  # the offset of the next rule
@@ -161,7 +161,7 @@ def _table(family: Family, hook: int) -> tuple[dict[int, Rule], int] | None:
 
 
 def _entries(family: Family, table: str) -> tuple[tuple[Any, ...], bytes] | None:
-    """Return a table's description (the fields of _INFO) and its entries; None if unused or unreadable."""
+    """Return a table's struct ipt_getinfo and its raw rules, or None if it is unused or unreadable."""
     if not _in_use(family, table):
         return None
     with suppress(OSError), socket.socket(family.domain, socket.SOCK_DGRAM) as sock:

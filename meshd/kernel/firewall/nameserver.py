@@ -38,8 +38,8 @@ class NameServerAccess:
         self._generation = generation
         self._echoes = echoes
         self._link = link
-        # When other firewalls were last checked: (whether we were allowed to add rules, nftables
-        # generation). The check is repeated only when these change.
+        # The value of ``opens`` and the nftables generation when other firewalls were last checked. They are
+        # checked again only when either changes.
         self._checked: tuple[bool, int | None] | None = None
         self._inputs: queryaccepts.InputChains | None = None  # other firewalls' input chains, as last read
 
@@ -83,7 +83,7 @@ class NameServerAccess:
         return {OtherPort(e.name, e.ifindex): ours[e.nsid] for e in ports if e.master in bridges}
 
     def _accepted(self, bridges: Set[int], inputs: queryaccepts.InputChains) -> set[int]:
-        """Return those of the bridges that have an address, and whose queries all firewalls accept."""
+        """Return the ``bridges`` that have an address and from which all firewalls accept DNS queries."""
         held = [each for each in addresses.read(self._link) if each.scope == addresses.SCOPE_GLOBAL]
         found = set()
         for index in bridges:

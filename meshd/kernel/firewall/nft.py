@@ -35,14 +35,13 @@ from meshd.plan.elements import (
 from meshd.plan.firewall import script
 
 UNKNOWN = "# our tables, not as meshd set them"
-"""The text reported for tables that were modified, or created from a text that this process has not seen."""
+"""Stands for the ruleset text if our tables were modified, or came from another version of meshd."""
 
 _SEAL = re.compile(PREFIX + r"seal_([0-9a-f]{16})_([0-9a-f]{16})\Z")
 _FAST_PATH = "_fast"
 """The suffix of a table that earlier versions leave behind when they are killed.
 
-That table forwards packets past the bridge using stale ifindexes, so it is deleted when their rules are
-replaced.
+That table's rules bypass the bridge and use outdated ifindexes, so meshd deletes it.
 """
 
 
@@ -78,7 +77,7 @@ class Firewall:
         self._declared = re.compile(rf"^\s*(?:add\s+)?table\s+(\w+)\s+{table}(?=\s)", re.MULTILINE)
         self._text = ""
         self.elements: Elements = {}  # the cached contents of our sets
-        # The value of NftSocket.epoch at which _text and elements were known to match the kernel.
+        # NftSocket.epoch when the cache last matched the kernel. It changes if another program edits rules.
         self._epoch: int | None = None
 
     def sibling(self, name: str, sets: Mapping[str, SetSpec]) -> "Firewall":
@@ -116,7 +115,7 @@ class Firewall:
                 self._epoch = None
                 return UNKNOWN, {}
             self._text, self.elements = texts[seal[0]], self.held()
-        self._epoch = epoch  # taken before reading, so that a concurrent change forces another read
+        self._epoch = epoch  # from before the read, so that a change during the read causes another one
         return self._text, dict(self.elements)
 
     def held(self) -> Elements:
@@ -163,8 +162,8 @@ class Firewall:
         for key in gone:
             del have[key]
         have.update(new)
-        # Without a ruleset text the tables cannot be recreated here. This error triggers a full
-        # reconciliation, which recreates them.
+        # This object does not know the rules, so it cannot recreate the tables. The error makes the
+        # reconciler do that.
         if refused and not self._text:
             raise KernelError("the firewall's tables are gone", errno=errno.ENOENT, words=refused[0].words)
         if refused:
@@ -196,7 +195,7 @@ class Firewall:
         self._text, self.elements, self._epoch = text, elements, epoch
 
     def _learned_to_keep(self) -> Elements:
-        """Return the set elements that rules have added and that fit into the new tables' sets."""
+        """Return the set elements that packets have added, to copy them into the tables' replacement."""
         kept: Elements = {}
         for name, spec in self._sets.items():
             if self._of_feature and spec.learned and not spec.initial:
@@ -222,9 +221,10 @@ class Firewall:
         return sorted(found, key=lambda family: (family != "inet", family))
 
     def _listing(self, families: list[str]) -> tuple[str, tuple[str, str] | None]:
-        """Return the current hash of the tables' listing, and the two hashes that were stored at creation.
+        """Return a hash of the tables as nft lists them now, and the hashes stored at their creation.
 
-        The stored hashes are in the name of an empty chain that ``_replace`` adds; None if that is missing.
+        The stored hashes, of the ruleset text and of the listing, are in an empty chain's name. They are None
+        if that chain is missing.
         """
         seal: tuple[str, str] | None = None
         kept: list[Any] = []

@@ -62,7 +62,8 @@ class NftSocket:
     def commit(self, messages: Sequence[bytes]) -> list[KernelError]:
         """Commit a transaction, and return its errors. See also ``fits_one_batch``.
 
-        The transaction states the expected generation, so the next generation is known without a query.
+        The request names the ruleset generation that we expect, and the kernel rejects it on a mismatch. So a
+        success also shows that no other program has changed the ruleset.
         """
         link = self.link()
         if link is None or not messages:

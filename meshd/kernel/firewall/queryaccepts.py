@@ -47,7 +47,7 @@ def allow(echoes: OwnEvents, *, write: bool) -> InputChains:
 
 
 def accepted(inputs: InputChains, senders: Sequence[foreign.Sender]) -> bool:
-    """Predict whether all firewalls accept DNS queries from another program's bridge, without our rules."""
+    """Predict whether all firewalls accept DNS queries from ``senders``, on another program's bridge."""
     return not any(map(legacy.closed_input, {each.bridge for each in senders})) and all(
         _passes(table, chain, sender.family, [sender])
         for table, chain in inputs

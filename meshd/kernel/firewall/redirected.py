@@ -14,18 +14,18 @@ from meshd.kernel.netlink.frames import attribute, nested
 from meshd.kernel.netlink.netlink import NETLINK_NETFILTER
 
 UNREACHABLE_PRIORITY = 0x53_0001
-"""The packet priority with which ``send_unreachable`` asks the redirect table for an ICMP error."""
+"""The packet priority that makes our nftables rule reject a datagram, to produce an ICMP error."""
 
 _TRANSPARENT = {socket.AF_INET: (socket.IPPROTO_IP, 19), socket.AF_INET6: (socket.IPPROTO_IPV6, 75)}
 """IP_TRANSPARENT and IPV6_TRANSPARENT, which allow a foreign source address."""
 
 _TUPLE_AT = frames.HEADER_BYTES + 4  # after struct nfgenmsg
 _TUPLES = {size: struct.Struct(f">{_TUPLE_AT + 12}x{size}s4x{size}s16xH") for size in (4, 16)}
-"""Unpacks the original tuple's addresses and source port from a conntrack answer, where they come first."""
+"""Unpacks a connection's original source, destination and source port from conntrack's answer."""
 
 
 class Flow(NamedTuple):
-    """A connection as the container sees it."""
+    """A redirected DNS connection, with the addresses that it had before NAT."""
 
     client: str
     client_port: int

@@ -25,8 +25,8 @@ class RulesetTables:
         # until they have been read.
         self._inherited: Elements | None = None if ruleset.from_records else {}
         self._written = False  # whether the last write to the tables succeeded
-        # Set if ``findings`` saw that another program changed the ruleset; the next write then compares the
-        # tables in full.
+        # Set if `meshctl diff` noticed that another program changed nftables. The next write then compares
+        # the tables in full.
         self._doubted = False
 
     @property
@@ -97,7 +97,7 @@ class RulesetTables:
         return self._firewall.usage(name)
 
     def unlearn(self, learned: Iterable[Element]) -> None:
-        """Delete elements that the rules have added."""
+        """Delete elements that packets have added to dynamic sets."""
         self._firewall.unlearn(learned)
 
     def _is_needed(self) -> bool:

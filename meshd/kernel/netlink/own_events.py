@@ -20,16 +20,16 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from meshd.plan.changes.devices import differing
 from meshd.plan.objects import Link
 
-# The most events for our own FDB, neighbour and address changes that we wait for at once. Beyond this, we
-# stop waiting for all of them, and treat them as other programs' changes when they arrive.
+# The most events that we expect at once for our own FDB, neighbour and address changes. At this limit we
+# forget them all, and they count as other programs' changes when they arrive.
 ECHOES_MAX = 200_000
 # For this long after we change a device, its events count as ours. Creating 500 devices takes 0.2 s.
 ECHO_DEVICE_S = 2.0
 
 _CHILDREN = 8
 
-# The sizes at which obsolete items are removed from OwnEvents._rows and OwnEvents._devices. If many items
-# remain, the next limit is twice their number.
+# The sizes at which the dicts of expected events (for entries, and for devices) are cleaned up. A dict that
+# stays large is next cleaned at twice its new size.
 _SORTS_MAX, _DEVICES_MAX = 4096, 1024
 
 Lead = int | bytes | None
@@ -38,13 +38,13 @@ RowNote = tuple[str, bool, int, bytes, Lead]
 
 
 class OwnEvents:
-    """Remembers ("notes") our own changes until their kernel events have been read."""
+    """Remembers meshd's own kernel changes, so that their netlink events are not taken for foreign ones."""
 
     def __init__(self) -> None:
         self.listens = False  # whether anyone reads kernel events; if not, our changes are not remembered
         self.at_work = False  # ops are being applied right now
         self.fill: Callable[[int], None] | None = None
-        """Set by Watch: makes its socket filter drop new FDB entries' events for an ifindex (0: none)."""
+        """Given an ifindex, makes the socket filter drop its new FDB entries' events. 0 ends that."""
         self._rows: dict[tuple[str, bool, int, Lead], set[bytes]] = {}
         # How many events we have expected, and how many have arrived. The worker thread increments the first
         # counter and the event loop the second.
@@ -136,7 +136,7 @@ class OwnEvents:
         return True
 
     def device(self, name: str, final: Link | None) -> None:
-        """Note that a device is about to become ``final``, or to be deleted if that is None.
+        """Expect events for a device that we are about to change to ``final``, or to delete (None).
 
         If the kernel refuses the change, no event arrives and the note expires.
         """
@@ -154,9 +154,9 @@ class OwnEvents:
         return self.at_work or (bool(self._devices) and time.monotonic() <= self._until)
 
     def take_device(self, name: str, state: Link | None) -> bool:
-        """Return whether a device's new state (None if deleted) results from a change that we noted.
+        """Return whether we caused a device event. ``state`` is the new state, or None if it was deleted.
 
-        The note is removed once the device has reached its final state.
+        Once the device is as we requested, further events count as foreign.
         """
         final, until = self._devices.get(name, (None, 0.0))
         if time.monotonic() > until:

@@ -232,9 +232,8 @@ class Watch:
         # Our VXLAN devices do not learn, so any entry with a remote address was written by a program.
         lasting = lasting or (fdb and row.dst is not None)
         port_id = frames.HEADER.unpack_from(message)[4]
-        # Ignore entries that the kernel learned or added itself. Neighbour events have two exceptions: a
-        # deletion, because its flags no longer show whether the entry was ours, and a change by a process
-        # (``port_id`` is set).
+        # Ignore entries that the kernel learned or added itself. But always report a neighbour entry that a
+        # process changed (``port_id`` is set) or that was deleted: a deletion does not show whose it was.
         if self._is_the_kernels(row) or not (lasting or (not fdb and (port_id or not put))):
             return None
         if fdb:
@@ -291,7 +290,6 @@ class Watch:
         return KernelEvent("link", seen.ifindex, seen.name, gone, noted or mine)
 
     def _visible(self, seen: linkdump.LinkInfo) -> object:
-        """Return the properties of a device that can differ from the desired state."""
         return seen.name, seen.up, seen.mtu, seen.mac, seen.master, self._link_of(seen)
 
     def _link_of(self, seen: linkdump.LinkInfo) -> Link | None:

@@ -31,8 +31,8 @@ def put_fdb(
     if not alike or BROADCAST in macs:
         return None
     columns, leads = [(rows.FDB_MAC_AT, b"".join(macs))], list[bytes]()
-    # Check whether the entries have different targets. Compare the first and the last before calling
-    # ``count``, which is slow on unequal values.
+    # Test whether the entries point to different VTEPs. The first comparison is a shortcut, because ``count``
+    # is slow on unequal values.
     if targets[-1] != targets[0] or targets.count(targets[0]) < len(targets):
         leads = [target.dst for target in targets if target.dst is not None]
         if len(leads) < len(keys) or keys[0].where != "self" or len(set(map(len, leads))) > 1:

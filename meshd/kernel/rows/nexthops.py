@@ -22,7 +22,7 @@ NHA_ID, NHA_FDB = 1, 11
 
 NHMSG = struct.Struct("=BBBBI")  # family, scope, protocol, reserved, flags
 _UNSUPPORTED = {errno.EOPNOTSUPP, errno.EINVAL, errno.EPROTONOSUPPORT}  # before Linux 5.3
-_GROUP = 1 << 23  # the bit in which a group's id differs from its member's
+_GROUP = 1 << 23  # set in the id of a nexthop group; the group's one member has the same id without it
 # Bit positions of the VXLAN port in a nexthop id: its low 9 bits start at bit 14, and the rest at bit 24.
 _PORT_HIGH_SHIFT, _PORT_LOW_BITS, _PORT_LOW_SHIFT = 24, 9, 14
 

@@ -11,8 +11,8 @@ FRA_PROTOCOL, FRA_IP_PROTO, FRA_SPORT_RANGE, FRA_DPORT_RANGE = 21, 22, 23, 24
 FIB_RULE_IIF_DETACHED, FIB_RULE_FIND_SADDR = 0x8, 0x10000
 FR_ACT_TO_TBL = 1
 
-# The priority of our routing rules on the host. They must come before a VPN's rules, which would divert the
-# packets. A later rule without a priority gets a number below ours, so 0 or 1 would leave no room for it.
+# The priority of our routing rules on the host: early enough that a VPN's rules cannot divert the packets. It
+# is not 0 or 1, because a rule that is added without a priority needs a free number below ours.
 PRIORITY = 53
 # systemd-networkd deletes other programs' rules unless they have this protocol.
 AS_KERNEL = frames.attribute(FRA_PROTOCOL, bytes((RTPROT_KERNEL,)))

@@ -66,7 +66,7 @@ class Barrier:
         self._netlink = link
 
     def present(self, want: Tunnel, device: int) -> set[str]:
-        """Return the names of the barrier's parts that exist. ``device`` is WireGuard's ifindex, or 0."""
+        """Return which of the tunnel's routes and rules exist. ``device`` is WireGuard's ifindex, or 0."""
         sink = linkdump.get(self._netlink, want.sink)
         parts = {
             (RT_TABLE_MAIN, RTN_UNREACHABLE, 0): UNREACHABLE,
@@ -99,7 +99,7 @@ class Barrier:
             self._put_sink(want)
 
     def remove(self, sink: str, prefix: bytes) -> None:
-        """Delete the parts of the barrier that do not disappear with the WireGuard device."""
+        """Delete the routing rule, the ``unreachable`` route and the veth pair that discards packets."""
         self._delete_sink(sink)
         try:
             priorities, _ = self._rules(prefix)
@@ -168,8 +168,8 @@ class Barrier:
     def _rules(self, prefix: bytes) -> tuple[set[int], int]:
         """Return the current priorities of our rule ``to PREFIX lookup local``, and the one it should have.
 
-        It should have priority 0 if the host has no other rule with that priority. It is then the first rule,
-        which the kernel ignores when it chooses priorities for later rules.
+        If no other rule has priority 0, ours should. That does not affect rules that are added without a
+        priority, because the kernel numbers those from the second rule in its list.
         """
         ours, wanted = set[int](), 0
         for (_, bits, _, _, table, *_), rule in rules.read(self._netlink, socket.AF_INET6):
@@ -196,7 +196,6 @@ def _fallback(kind: int, flags: int, prefix: bytes, sink: int = 0) -> bytes:
 
 
 def _rule(kind: int, prefix: bytes, priority: int) -> bytes:
-    """Pack a request for the rule ``to PREFIX lookup local``."""
     match = frames.attribute(rules.FRA_DST, prefix) + (rules.AS_KERNEL if kind == rules.RTM_NEWRULE else b"")
     return rules.request(kind, socket.AF_INET6, priority, LOCAL_TABLE, match, bits=PREFIX_BITS)
 

@@ -53,7 +53,6 @@ def is_not(found: str, desired: str) -> str:
 
 
 def _told(want: msgspec.Struct, have: msgspec.Struct, fields: list[str]) -> str:
-    """Describe how ``fields`` differ. For a nested struct, only its differing fields are listed."""
     told = []
     for field in fields:
         desired, found = getattr(want, field), getattr(have, field)

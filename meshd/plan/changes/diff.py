@@ -90,7 +90,7 @@ def renames(desired: Kernel, actual: Kernel) -> dict[str, str]:
 
 
 class _Loss:
-    """Predicts which entries will be lost when devices are repaired, and which devices will stay missing."""
+    """Predicts the FDB and neighbour entries lost by changing a device, and the devices that stay missing."""
 
     def __init__(self, desired: Kernel, actual: Kernel) -> None:
         self.remade: set[str] = set()
@@ -187,7 +187,7 @@ def _rows(desired: Kernel, actual: Kernel, loss: _Loss) -> Iterator[Op]:
 
 
 def _off_nexthops(desired: Kernel, rows: Mapping[FdbKey, FdbTarget]) -> Iterator[Op]:
-    """Rewrite FDB entries that point to a nexthop, as earlier versions wrote them, to point to a VTEP.
+    """Replace FDB entries that use a nexthop (written by earlier versions) with entries that name a VTEP.
 
     The kernel cannot convert one form into the other, so each entry is deleted first. Until it is rewritten,
     an all-zero-MAC (flood) entry sends its frames to the same VTEP.

@@ -16,7 +16,7 @@ from meshd.plan.changes.ops import DelElement, Op, PutElement, PutLink, RemakeLi
 from meshd.plan.objects import Kernel
 
 FIGHT_REPAIRS_PER_MIN = 5  # this many repairs of one object suggest that another program is undoing them
-FIGHT_OBJECTS_MAX = 1024  # the most repairs counted at a time; a flushed FDB can need 100,000
+FIGHT_OBJECTS_MAX = 1024  # the most objects whose repairs are counted at once; a flushed FDB can need 100,000
 # Repairs are counted over this period. An object's back-off is forgotten after this long without a repair.
 FIGHT_WINDOW_S = 60.0
 FIGHT_BACKOFF_S = 60.0  # the first pause in repairs; it doubles up to FIGHT_BACKOFF_MAX_S
@@ -55,7 +55,7 @@ class Fights:
                 self._give_in(named, rounds, now)
 
     def held(self, todo: Sequence[Op], found: Kernel, now: float) -> dict[Op, float]:
-        """Return the ops in ``todo`` that a back-off postpones, each with the seconds left to wait.
+        """Return the ops in ``todo`` whose objects meshd has paused repairing, with the seconds left to wait.
 
         If recreating a missing device is postponed, the ops that need that device are postponed too.
         """
@@ -83,7 +83,6 @@ class Fights:
         self.going[named] = Fight(now + wait, rounds)
 
     def _forget(self, now: float) -> None:
-        """Forget repairs older than FIGHT_WINDOW_S, and back-offs that ended at least that long ago."""
         self.going = {
             named: fight for named, fight in self.going.items() if now - fight.until < FIGHT_WINDOW_S
         }
@@ -95,7 +94,7 @@ class Fights:
 
 
 def _in_themselves(repairs: Sequence[Op], found: Kernel) -> list[Op]:
-    """Return ``repairs`` without those that only follow from the repair of the object's device."""
+    """Return ``repairs`` without the ops that are needed only because a device was changed or deleted."""
     links = [op for op in repairs if isinstance(op, PutLink)]
     touched = {op.key for op in links}
     again = {op.key for op in links if isinstance(op, RemakeLink) or op.key not in found.links}

@@ -59,7 +59,7 @@ class KernelCache:
         self._want: dict[NetworkId, Part] = {}
         # Per network, how many endpoints could not be given FDB and neighbour entries (Part.omitted).
         self._omitting: dict[NetworkId, int] = {}
-        self._gone = Kernel()  # objects that may be deleted immediately
+        self._gone = Kernel()  # unwanted objects whose local record was removed; safe to delete at once
         self._of_port: dict[str, set[objects.FdbKey]] = {}  # the FDB entries in ``have``, by endpoint device
         self._plugged: dict[EndpointId, Attachment] = {}
         self._members: Elements = {}
@@ -124,7 +124,7 @@ class KernelCache:
         entry.
         """
         have, read = self.have, Kernel()
-        # Having no pending ops does not prove equality: an entry whose port is missing gets no op.
+        # Compare the sizes too, because a desired FDB entry whose port is missing gets no op.
         if not self._unwanted.fdb and len(have.fdb) == len(whole.fdb):
             read.fdb, have.fdb = have.fdb, whole.fdb
         if not self._unwanted.neigh:
@@ -163,7 +163,7 @@ class KernelCache:
         self.fights.note(repairs, self.have, now)
 
     def _as_ours(self, key: RowKey, told: EntryEvent) -> tuple[RowKey, EntryEvent]:
-        """If an endpoint's MAC moved to another bridge port, apply the event to the displaced FDB entry."""
+        """If one of meshd's MACs moved to another bridge port, return an event for the old entry."""
         moved = None if told.gone else rowevents.moved_from(self._want.values(), key, told.bridge)
         return (key, told) if moved is None else (moved, EntryEvent(bridge=told.bridge))
 
@@ -252,12 +252,11 @@ class KernelCache:
                 else:
                     self.failed[op] = error
                     if isinstance(op, ops.PutLink) and objects.made_by_attach(op.link):
-                        # ``_presume`` put this device into the cache unchecked, and it may not exist.
+                        # The cache assumed that the attach had created this device, but it may not exist.
                         self.have.links.pop(op.link.name, None)
         self._deleted(gone)
 
     def _written(self, kind: type, written: Iterable[Any]) -> None:
-        """Record neighbour or FDB entries that have been written."""
         fdb, neigh = self.have.fdb, self.have.neigh
         for op in written:
             if kind is ops.PutNeigh:
@@ -360,7 +359,6 @@ class KernelCache:
         return {"missing": missing, "stale": kernels.size(self._unwanted)}
 
     def _note_omitted(self, networks: Iterable[NetworkId]) -> None:
-        """Recount the endpoints in these networks that could not be given FDB and neighbour entries."""
         for network_id in networks:
             part = self._want.get(network_id)
             if part is not None and part.omitted:
@@ -382,7 +380,7 @@ class KernelCache:
         """
         part, rows = self._want.get(network_id), Kernel()
         if part is None and not any(_is_local(view, id_) for id_ in endpoints):
-            return True  # the network is not programmed here, and remote endpoints do not change that
+            return True  # this host has no endpoint of the network, so it needs no entries for remote ones
         if part is None or part.unknown or not (part.local or part.served):
             return False
         if network_id not in view.networks or view.me not in view.hosts:
@@ -481,7 +479,6 @@ class KernelCache:
         return bool(again)
 
     def _detached(self, attachment: Attachment) -> None:
-        """Forget the failed ops of a local endpoint that was detached."""
         for op in [op for op in self.failed if op.device == attachment.host_if]:
             del self.failed[op]
 
@@ -496,7 +493,7 @@ class KernelCache:
         self._presume(view, part.kernel)
 
     def _presume(self, view: View, share: Kernel) -> None:
-        """Cache local endpoints' devices as existing: an attach creates the device before its record."""
+        """Assume that local endpoints' devices exist: an attach creates the device before its record."""
         missing = {view.attachments[id_].host_if for id_ in self.vanished if id_ in view.attachments}
         for name, link in share.links.items():
             presumed = objects.made_by_attach(link) and name not in self.have.links and name not in missing
@@ -536,8 +533,8 @@ def _is_here(part: Part) -> bool:
 def _leave(part: Part, found: Kernel, mark: str) -> None:
     """Make a network's existing kernel objects its desired state, because a record that it needs is missing.
 
-    If the nftables tables were deleted, and the network's set elements with them, its endpoints' elements are
-    restored and the network is isolated like an internal one.
+    If the firewall has lost the network's set elements, those of its endpoints are restored, and the network
+    is isolated like an internal one.
     """
     guards, part.kernel = part.kernel.elements, kernels.of_network(found, mark, part.id)
     guards |= firewall.closed_elements(part.kernel.links.values())
@@ -547,7 +544,7 @@ def _leave(part: Part, found: Kernel, mark: str) -> None:
 
 
 def _adapts(op: ops.Op, before: Kernel) -> bool:
-    """Return whether an op only follows a change in another firewall's policy, and so is not a repair."""
+    """Return whether an op adds or removes accept rules because another firewall changed its policy."""
     return isinstance(op, ops.DelForwardAccepts) or (
         isinstance(op, ops.PutForwardAccepts)
         and not (op.key in before.forward_chains and before.forward_chains[op.key].accepts)

@@ -66,7 +66,7 @@ def beyond(kernel: Kernel, wanted: Kernel) -> Kernel:
 
 
 def needless_accepts(kernel: Kernel, wanted: Kernel) -> dict[ForwardChain, ForwardState]:
-    """Return the chains that have meshd's accept rules in ``kernel``, but should have none."""
+    """Return other programs' chains that still have meshd's accept rules, but no longer need them."""
     return {
         chain: state
         for chain, state in kernel.forward_chains.items()

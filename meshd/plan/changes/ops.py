@@ -147,7 +147,7 @@ class PutFdb(Put, frozen=True, gc=False):
 
 
 class MoveFdb(PutFdb, frozen=True, gc=False):
-    """Point an FDB entry to another VTEP. The entry is known to be meshd's, so it is overwritten unread."""
+    """Point one of meshd's FDB entries to another VTEP, without first reading the entry from the kernel."""
 
 
 class DelFdb(Delete, frozen=True, gc=False):
@@ -235,7 +235,7 @@ class PutForwardAccepts(Put, frozen=True, gc=False):
 
     @property
     def value(self) -> ForwardState:
-        """Return the chain's state after the op. It is ``shut``, or it would not need accept rules."""
+        """Return the chain's state after the op: it drops by default (``shut``) and has the accept rules."""
         return ForwardState(shut=True, accepts=FORWARD_ACCEPTS)
 
 

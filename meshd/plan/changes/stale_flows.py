@@ -24,7 +24,7 @@ class ConntrackEntry(NamedTuple):
     """A conntrack entry. Addresses are packed."""
 
     protocol: int  # the IP protocol number
-    src: bytes  # ``src``, ``dst`` and ``dport`` are as the client sees them
+    src: bytes  # ``src``, ``dst`` and ``dport`` describe the client's packets before any NAT
     dst: bytes
     dport: int
     from_: bytes  # the source of replies; for a published port, the endpoint

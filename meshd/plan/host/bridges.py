@@ -40,7 +40,7 @@ class DeviceConfiguration(msgspec.Struct, frozen=True):
     """The host's configuration of an interface, such as its addresses and routes."""
 
     packed: bytes = b""  # in the format of kernel/devices/configuration.py
-    count: int = 0  # how many addresses, routes etc. ``packed`` has, besides those that every interface has
+    count: int = 0  # the number of addresses, routes etc., excluding those that every interface has
     fits: bool = True  # the configuration can be moved to another interface in one netlink batch
     leased: tuple[str, ...] = ()  # the IPv4 addresses with a limited lifetime, such as DHCP leases
     advertised: bool = False  # some route or address came from a router advertisement

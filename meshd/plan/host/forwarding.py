@@ -1,4 +1,4 @@
-"""Warns if a network needs IP forwarding but it is off, or if IPv6 forwarding costs the default route.
+"""Warns if a network needs IP forwarding but it is off, or if turning it on breaks IPv6's default route.
 
 The daemon cannot fix either problem: it sees /proc/sys read-only, and netlink cannot set accept_ra.
 
@@ -71,7 +71,7 @@ def advice(seen: Forwarding, v4_networks: Iterable[str], v6_networks: Iterable[s
 
 
 def _learns(device: Device) -> bool:
-    """Return whether an interface relies on router advertisements that it ignores when forwarding is on."""
+    """Return whether an interface needs router advertisements, but would ignore them with forwarding on."""
     return device.accept_ra == ACCEPT_UNLESS_FORWARDING and (device.ra_route or device.autoconf)
 
 

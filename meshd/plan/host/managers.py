@@ -38,7 +38,6 @@ class Owner(msgspec.Struct, frozen=True):
 
 
 def _settings(text: str) -> dict[str, str]:
-    """Parse lines of the form KEY=VALUE."""
     pairs = (line.partition("=") for line in text.splitlines())
     return {key.strip(): value.strip() for key, _, value in pairs}
 
@@ -53,7 +52,7 @@ def networkd(state: str) -> Owner | None:
 
 
 def by_networkd(file: str) -> Owner:
-    """Return the manager behind a networkd file: networkd itself, or netplan if that generated it."""
+    """Return the program behind a systemd-networkd file: netplan if it generated the file, else networkd."""
     return Owner(NETPLAN if "netplan" in file else NETWORKD, file)
 
 
@@ -174,7 +173,6 @@ def _networkd_port(place: str, bridge: str, card: str) -> list[str]:
 
 
 def _printf(text: str) -> str:
-    """Return a one-line command that prints ``text``."""
     return shell.command("printf", text.replace("\\", "\\\\").replace("%", "%%").replace("\n", "\\n"))
 
 
@@ -183,7 +181,7 @@ def _write(file: str, text: str) -> str:
 
 
 def _before(file: str, *names: str) -> str:
-    """Return a path prefix that sorts the files ``names`` before ``file``, so that networkd prefers them."""
+    """Return a path prefix, such as ``.../10-``, with which networkd reads ``names`` before ``file``."""
     other = file.rpartition("/")[2]
     first = next((digits for digits in ("10-", "00-") if all(digits + name < other for name in names)), "0-")
     return f"/etc/systemd/network/{first}"

@@ -48,7 +48,7 @@ class Held(NamedTuple):
 
 
 class AddressCriteria(msgspec.Struct, frozen=True):
-    """The criteria for choosing the address."""
+    """The settings and history from which this host chooses its address for gossip and VXLAN."""
 
     bind: str | None = None  # the address or interface that the operator configured
     family: int = 0  # 4, 6, or 0 for either
@@ -56,7 +56,7 @@ class AddressCriteria(msgspec.Struct, frozen=True):
     card: str = ""  # the interface of ``before``, if known
     seeds: tuple[bytes, ...] = ()  # packed addresses of the seed hosts
     peers: tuple[bytes, ...] = ()  # packed addresses of known peers
-    waited: bool = False  # the time allowed for the interface to regain an address has passed
+    waited: bool = False  # meshd has waited long enough for the interface ``card`` to regain an address
 
     @property
     def address(self) -> bytes:
@@ -96,7 +96,7 @@ def choose(wanted: AddressCriteria, held: Sequence[Held], source: Source) -> byt
 
 
 def beside(address: bytes, held: Iterable[Held], peers: Iterable[bytes]) -> tuple[bytes, Held] | None:
-    """Find a peer that is not on the subnet of ``address``, but on that of another local interface.
+    """Find a peer that is on the subnet of another local interface than the one that has ``address``.
 
     Returns the peer and this host's address on that subnet, or None. Packets to such a peer leave through the
     other interface, while the peer's packets are sent to ``address``.

@@ -54,7 +54,7 @@ class ParentRequest(NamedTuple):
     network: Network
     parent: Parent
     others: Sequence[OtherNetwork]
-    occupied: bool  # the parent already has an endpoint of this network
+    occupied: bool  # the parent interface already has an endpoint of this network
 
 
 def _other_mode(asked: ParentRequest) -> str:

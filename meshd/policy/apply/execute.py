@@ -52,7 +52,7 @@ class _Run:
 
     def __init__(self, cluster: Cluster, targets: Sequence[Target]) -> None:
         self._cluster, self._targets = cluster, targets
-        # Each network's services as this run last set them.
+        # Each network's services after the changes that have been made so far.
         self._services: dict[NetworkId, Mapping[str, Settings]] = {}
         self.rollout = Rollout(cluster)
         self.warnings: list[str] = []
@@ -84,7 +84,7 @@ class _Run:
 
     async def _change_network(self, target: Target) -> None:
         if target.create is not None:
-            # If the file names no subnets, use those chosen during planning, which its tests assumed.
+            # If the file names no subnets, use those that planning chose: the file's tests ran on them.
             subnets = tuple(subnet.cidr for subnet in target.present.network.subnets)
             request = msgspec.structs.replace(target.create, subnets=target.create.subnets or subnets)
             await networks.create_network(self._cluster, request, network_id=target.present.id)

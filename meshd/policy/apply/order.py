@@ -45,10 +45,10 @@ class Order(NamedTuple):
 
 
 def order(old: State, new: State) -> Order:
-    """Return the steps from ``old`` to ``new``: always three before and two after, even if some are empty."""
+    """Return the steps from ``old`` to ``new``: always three before the services change, and two after."""
     names = old.services.keys() | new.services.keys()
     changing = {name for name in names if old.services.get(name) != new.services.get(name)}
-    # Temporary rules that allow the flows of both states and name no changing service.
+    # The rules in force while services change. They allow the flows of both the old and the new policy.
     interim: dict[bytes, Rule] = {}
     for state in (old, new):
         for id_, rule in state.rules.items():

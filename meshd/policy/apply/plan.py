@@ -35,7 +35,7 @@ class Difference(msgspec.Struct, frozen=True):
 
 
 class Present(NamedTuple):
-    """A snapshot of one network. For a network not yet created, its state right after creation."""
+    """A network as it is now or, if it does not exist yet, as it will be right after its creation."""
 
     id: NetworkId
     network: Network
@@ -173,11 +173,12 @@ def _updates(network: Network, request: NetworkRequest, *, prune: bool) -> list[
     added = [prefix for prefix in asked if prefix not in there]
     unlisted = {prefix.version for prefix in there.difference(asked)}
     if any(prefix.version in unlisted for prefix in added):
-        added = []  # a subnet would be replaced, not added; this raises Conflict below
+        added = []  # the file replaces a subnet, which the comparison below refuses with Conflict
     gateways = {text: parse_address(text, "gateway ") for text in request.gateways}
     of_added = [text for text, ip in gateways.items() if any(ip in prefix for prefix in added)]
     chosen = choose_gateways(added, of_added)
-    # ``differences`` ignores subnets added after a network's creation, so present all as original ones.
+    # ``differences`` compares only the subnets that a network was created with. So pass it a copy of the
+    # network in which all subnets, including the new ones, look like those.
     subnets = [*network.subnets, *(Subnet(str(prefix), str(chosen[prefix])) for prefix in added)]
     initial = tuple(Subnet(subnet.cidr, subnet.gateway) for subnet in subnets)
     if differing := differences(

@@ -43,7 +43,7 @@ class Plan(NamedTuple):
 
 
 def present(cluster: Cluster) -> Iterator[Present]:
-    """Yield a snapshot of each network. Of several with one name, yield only the one the name resolves to."""
+    """Yield a snapshot of each network, skipping any whose name resolves to another network."""
     for id_, network in cluster.networks.items():
         if cluster.networks.named(network.name) == id_:
             policy = cluster.part(Policies).of(id_)
