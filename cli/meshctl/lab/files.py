@@ -10,6 +10,7 @@ import os
 import re
 import signal
 import subprocess
+from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
@@ -171,12 +172,18 @@ def inside(keeper: int) -> list[str]:
     return ["nsenter", f"--target={keeper}", "--mount", "--uts", "--net", "--"]
 
 
+def kill_processes(kind: str, namespaces: Iterable[Path]) -> None:
+    """Kill all processes in the given namespaces. ``kind`` is their type: "mnt" or "net"."""
+    # The caller must keep the namespaces alive, or a new one could reuse an inode number during the loop.
+    wanted = {(found.st_dev, found.st_ino) for found in map(os.stat, namespaces)}
+    for pid in filter(str.isdigit, os.listdir("/proc")):
+        with suppress(OSError):  # the process has already exited
+            its = os.stat(f"/proc/{pid}/ns/{kind}")
+            if (its.st_dev, its.st_ino) in wanted:
+                os.kill(int(pid), signal.SIGKILL)
+
+
 def end(keeper: int) -> None:
     """Kill the process ``keeper`` and all others in its mount namespace."""
-    # Hold the namespace open, so that a new one cannot reuse its inode number during the loop.
     with Path(f"/proc/{keeper}/ns/mnt").open("rb") as held:
-        files = os.fstat(held.fileno())
-        for process in Path("/proc").glob("[0-9]*"):
-            with suppress(OSError):  # the process has already exited
-                if os.path.samestat((process / "ns" / "mnt").stat(), files):
-                    os.kill(int(process.name), signal.SIGKILL)
+        kill_processes("mnt", [Path(f"/proc/self/fd/{held.fileno()}")])

@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from typing import IO
 
 from meshctl.errors import Failed
+from meshctl.lab import wires
 
 SENT = re.compile(r"(\d+) packets transmitted")
 REPLY = re.compile(r"bytes from .*icmp_seq=(\d+)")
@@ -53,8 +54,7 @@ class Ping:
         self.to = to
         self._output = tempfile.TemporaryFile(mode="w+")  # noqa: SIM115  # a full pipe would stop the pings
         self._process = subprocess.Popen(
-            ["ip", "netns", "exec", namespace,
-             "ping", "-n", "-i", f"{every_ms / 1000:.3f}", *limit, to],
+            [*wires.within(namespace), "ping", "-n", "-i", f"{every_ms / 1000:.3f}", *limit, to],
             stdin=subprocess.DEVNULL, stdout=self._output, stderr=subprocess.STDOUT,
         )  # fmt: skip
         self._count, self._within_s = count, within_s

@@ -4,16 +4,15 @@ Every namespace's name starts with the lab's id, so that leftovers can be found.
 documentation ranges (RFC 5737, RFC 3849) and exist only inside these namespaces.
 """
 
-import os
 import secrets
-import signal
 import subprocess
 from collections.abc import Iterable
-from contextlib import suppress
 from pathlib import Path
 
 from meshctl.errors import Failed
+from meshctl.lab import files
 
+NAMED = Path("/run/netns")
 UNDERLAY_MTU = 1500
 IPV6_MTU_MIN = 1280  # RFC 8200; the kernel disables IPv6 on a device with a smaller MTU
 IPV6_SETTINGS = Path("/proc/sys/net/ipv6")  # missing after a boot with ipv6.disable=1
@@ -60,16 +59,24 @@ def ip(*args: str) -> str:
     return _run(f"ip {' '.join(args)}", ["ip", *args])
 
 
+def within(namespace: str) -> list[str]:
+    """Return the argv prefix that runs a command in a network namespace.
+
+    It takes half the time of `ip netns exec` or `ip -n`, which also create a mount namespace and mount /sys.
+    """
+    return ["nsenter", f"--net={NAMED / namespace}"]
+
+
 def batch(namespace: str, commands: Iterable[str]) -> None:
     """Run several ``ip`` commands in a namespace, in one process. Raises Failed with the error message."""
-    _run(f"ip -n {namespace}", ["ip", "-n", namespace, "-batch", "-"], "\n".join(commands))
+    _run(f"ip -n {namespace}", [*within(namespace), "ip", "-batch", "-"], "\n".join(commands))
 
 
 def set_sysctls(namespace: str, values: dict[str, str]) -> None:
     """Set a namespace's sysctls. The keys are paths relative to /proc/sys/net."""
     script = 'while [ $# -gt 1 ]; do echo "$2" >"/proc/sys/net/$1"; shift 2; done'
     pairs = [word for pair in values.items() for word in pair]
-    _run(f"sysctl in {namespace}", ["ip", "netns", "exec", namespace, "sh", "-ec", script, "sh", *pairs])
+    _run(f"sysctl in {namespace}", [*within(namespace), "sh", "-ec", script, "sh", *pairs])
 
 
 def make_lan(lab: str, hosts: int, mtu: int = UNDERLAY_MTU) -> None:
@@ -119,16 +126,13 @@ def make_container(lab: str, name: str) -> str:
     """Create a container's namespace with only a loopback interface, and return its name."""
     namespace = container_namespace(lab, name)
     ip("netns", "add", namespace)
-    ip("-n", namespace, "link", "set", "lo", "up")
+    batch(namespace, ["link set lo up"])
     return namespace
 
 
 def remove(lab: str) -> None:
     """Remove all remaining namespaces of a lab, and kill the processes in them."""
-    for line in ip("netns", "list").splitlines():
-        namespace = line.split()[0]
-        if namespace.startswith(f"{lab}-"):
-            for pid in ip("netns", "pids", namespace).split():
-                with suppress(ProcessLookupError):
-                    os.kill(int(pid), signal.SIGKILL)
-            ip("netns", "delete", namespace)
+    if namespaces := [path for path in NAMED.glob("*") if path.name.startswith(f"{lab}-")]:
+        files.kill_processes("net", namespaces)
+        commands = "".join(f'netns delete "{path.name}"\n' for path in namespaces)
+        _run("ip netns delete", ["ip", "-force", "-batch", "-"], commands)
