@@ -28,6 +28,15 @@ def _tools() -> None:
         pytest.fail(f"not installed: {', '.join(missing)}; make setup installs them")
 
 
+@pytest.fixture(scope="session", autouse=True)
+def _slower_polling() -> Iterator[None]:
+    """Poll half as often as a lab normally does. Each poll takes 5 ms of CPU time from the other workers."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("meshctl.lab.host.POLL_S", 0.05)
+        patch.setattr("meshctl.lab.host.POLL_SHARE", 0.2)
+        yield
+
+
 @pytest.hookimpl(wrapper=True)
 def pytest_runtestloop(session: pytest.Session) -> Generator[None, object, object]:
     """Start the fork servers before the workers, which then share them."""

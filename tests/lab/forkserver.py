@@ -29,6 +29,8 @@ IMPORTED_LATE = (
     "cryptography.hazmat.backends.openssl.backend",
 )
 """Slow imports that `init`, `join` and `attach` make on first use."""
+DAEMON_IMPORTS_LATE = ("pyroute2", "prometheus_client", "cryptography.hazmat.backends.openssl.backend")
+"""Slow imports that the daemon makes on first use."""
 
 CAP_NET_ADMIN = 12
 CAPABILITY_VERSION_3 = 0x20080522
@@ -62,8 +64,8 @@ def load_meshctl():
 
 def load_meshd():
     sys.modules["rich"] = None  # hidden from the daemon, see meshctl/lab/daemon.py
-    importlib.import_module("meshd.daemon")
-    importlib.import_module("cryptography.hazmat.backends.openssl.backend")
+    for module in ("meshd.daemon", *DAEMON_IMPORTS_LATE):
+        importlib.import_module(module)
     return importlib.import_module("meshd.__main__").main
 
 

@@ -8,7 +8,7 @@ import shutil
 import subprocess
 import sys
 import tempfile
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -65,6 +65,12 @@ Attach = Callable[..., Attached]
 
 NewNetwork = Callable[..., str]
 """``new_network(*flags, host=None, name="")``: see conftest.py."""
+
+
+def long_except(cases: Collection[object], *quick: object) -> list[object]:
+    """Return a test's parameters, of which `make test` runs only the ``quick`` ones. The others are `long`."""
+    assert all(case in cases for case in quick)
+    return [pytest.param(case, marks=() if case in quick else pytest.mark.long) for case in cases]
 
 
 STATE_FILES = ("journal", "snapshot", "journal.prev", "snapshot.prev")

@@ -43,7 +43,10 @@ def check_names_beside_a_bridge_network(engine: Engine) -> None:
 
 
 @pytest.mark.conforms("docker", "network create", "run", "rm", "network rm")
-def test_containers_of_two_engines_ping_each_other_and_leave_nothing(tmp_path: Path) -> None:
+@pytest.mark.parametrize("beside_a_bridge", [False, pytest.param(True, marks=pytest.mark.long)])
+def test_containers_of_two_engines_ping_each_other_and_leave_nothing(
+    tmp_path: Path, beside_a_bridge: bool
+) -> None:
     lab = Lab.up(2, tmp_path / "lab")
     engines = [Engine(host, tmp_path / "docker" / host.name) for host in lab.hosts]
     try:
@@ -80,7 +83,8 @@ def test_containers_of_two_engines_ping_each_other_and_leave_nothing(tmp_path: P
         first.well("network", "rm", "again")
         (shown,) = first.endpoints()
         assert shown["runtime_id"] == first.networks("web")["blue"]["EndpointID"]
-        check_names_beside_a_bridge_network(first)
+        if beside_a_bridge:
+            check_names_beside_a_bridge_network(first)
         for engine, name in zip(engines, ("web", "db"), strict=True):
             engine.well("rm", "-f", name)
             engine.well("network", "rm", "blue")

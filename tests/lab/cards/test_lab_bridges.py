@@ -20,7 +20,7 @@ from meshctl.lab import wires
 from meshctl.lab.cluster import Lab
 from meshctl.lab.host import Host, wait_for
 from meshctl.lab.ping import Ping, ping
-from tests.lab.labtools import Attach, Attached, NewNetwork, lose_state
+from tests.lab.labtools import Attach, Attached, NewNetwork, long_except, lose_state
 
 SOON_S = 25.0
 BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
@@ -199,6 +199,7 @@ def test_an_unconfirmed_card_goes_back_by_itself_under_a_session(lab2: Lab, host
     )
 
 
+@pytest.mark.long
 def test_a_killed_daemon_goes_on_waiting_or_finds_its_deadline_passed(lab2: Lab, host: Host) -> None:
     before = carried(host, "eth0")
     with sessions(host, lab2.hosts[1]):
@@ -254,6 +255,7 @@ def _folders_go() -> Iterator[None]:
         shutil.rmtree(folder)
 
 
+@pytest.mark.long
 def test_a_stopped_daemon_leaves_nothing_unconfirmed_behind(lab2: Lab, host: Host) -> None:
     before = carried(host, "eth0")
     host.json("bridge", "port", "add", "br0", "eth0")
@@ -311,7 +313,7 @@ def reboot(lab: Lab, host: Host, tmp_path: Path) -> None:
         del lab.mounts[other]
 
 
-@pytest.mark.parametrize("confirmed", [False, True])
+@pytest.mark.parametrize("confirmed", long_except([False, True], True))
 def test_a_reboot_undoes_what_is_unconfirmed_and_brings_back_what_is_confirmed(
     lab2: Lab, host: Host, confirmed: bool, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
@@ -350,6 +352,7 @@ def test_a_reboot_undoes_what_is_unconfirmed_and_brings_back_what_is_confirmed(
     host.wait_alive(2)
 
 
+@pytest.mark.long
 def test_a_bridge_whose_record_was_lost_with_the_hosts_state_is_taken_back_and_the_card_leaves_it_whole(
     lab2: Lab, host: Host
 ) -> None:

@@ -3,6 +3,8 @@ what was on its way meanwhile."""
 
 import itertools
 
+import pytest
+
 from meshctl.lab.cluster import Lab
 from meshctl.lab.host import Host, wait_for
 from meshctl.lab.ping import Ping
@@ -21,6 +23,7 @@ def states(host: Host) -> dict[str, str]:
     return {member["name"]: member["state"] for member in host.get("members")}
 
 
+@pytest.mark.long
 def test_a_card_that_goes_down_and_up_is_told_on_both_sides_and_costs_no_row_no_address_and_no_endpoint(
     lab3: Lab, trio_of_endpoints: list[Attached], overlay: str, attach: Attach
 ) -> None:

@@ -82,7 +82,8 @@ def says_of_now(host: Host) -> float:
     return float(host.events()[-1]["time"])
 
 
-@pytest.mark.parametrize("days", [3650, pytest.param(-3650, marks=pytest.mark.long)])
+@pytest.mark.long
+@pytest.mark.parametrize("days", [3650, -3650])
 def test_a_clock_years_off_that_jumps_is_nobodys_trouble(
     lab2: Lab, pair_of_endpoints: list[Attached], clock: Clock, days: int
 ) -> None:

@@ -15,6 +15,7 @@ from meshctl.lab.daemon import LAB_UID
 from meshctl.lab.host import Host
 from meshctl.setup.files import toml
 from meshd.plan import names
+from tests.lab.labtools import long_except
 
 FAILED, USAGE, UNREACHABLE = 1, 2, 3
 NOBODY = 65534
@@ -241,7 +242,7 @@ MADE_UNUSABLE = {
 """What is wrong with state_dir ({0}; {1} is a good one) -> how it came to be, and the words that say so."""
 
 
-@pytest.mark.parametrize("what", MADE_UNUSABLE)
+@pytest.mark.parametrize("what", long_except(MADE_UNUSABLE, "a full disk"))
 def test_a_state_dir_that_cannot_be_used(lab1: Lab, tmp_path: Path, what: str) -> None:
     make, words = MADE_UNUSABLE[what]
     host = lab1.hosts[0]

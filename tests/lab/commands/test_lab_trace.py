@@ -61,11 +61,11 @@ def ends(trio_of_endpoints: list[Attached]) -> list[Attached]:
     return trio_of_endpoints
 
 
-def test_a_firewall_is_named_by_its_rule_and_a_container_by_its_fault(
+def test_a_working_path_is_confirmed_and_a_container_is_named_with_its_fault(
     lab3: Lab, ends: list[Attached], overlay: str, new_network: NewNetwork, attach: Attach
 ) -> None:
     one, two, three = lab3.hosts
-    web, db, far = ends
+    web, db, _ = ends
     down, bare = attach(one, overlay), attach(one, overlay)
     alone = attach(one, new_network("--internal"))
     inside(down, "link", "set", "eth0", "down")
@@ -81,6 +81,12 @@ def test_a_firewall_is_named_by_its_rule_and_a_container_by_its_fault(
         (one, f"trace {alone.name} 192.0.2.254", ["is internal"]),
         (one, f"trace {web.name} nobody", ["no endpoint 'nobody'"]),
     )
+
+
+@pytest.mark.long
+def test_a_firewall_is_named_by_its_rule(lab3: Lab, ends: list[Attached]) -> None:
+    one, two, three = lab3.hosts
+    web, db, far = ends
     with ExitStack() as faults:
         for argv, family, hook, text in (
             (two.argv(), "inet", "input", "ip saddr 192.0.2.1 udp dport 4789 drop"),
@@ -99,6 +105,7 @@ def test_a_firewall_is_named_by_its_rule_and_a_container_by_its_fault(
         )  # fmt: skip
 
 
+@pytest.mark.long
 def test_a_missing_row_one_that_leads_elsewhere_and_a_narrow_path_are_named(
     lab3: Lab, ends: list[Attached]
 ) -> None:
@@ -135,6 +142,7 @@ def test_a_missing_row_one_that_leads_elsewhere_and_a_narrow_path_are_named(
     all_say((one, f"trace {web.name} {db.name}", FINE))
 
 
+@pytest.mark.long
 def test_a_daemon_that_is_down_a_host_that_is_off_and_one_that_was_forgotten_are_told_apart(
     lab3: Lab, ends: list[Attached], overlay: str, attach: Attach
 ) -> None:

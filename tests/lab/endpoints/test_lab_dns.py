@@ -19,7 +19,7 @@ from meshctl.namespaces.netns import inside
 from meshd.model import Address
 from meshd.plan.names import NAME_PORT, NAME_SERVERS, NAME_TABLE
 from meshd.runtime.sockets import bind
-from tests.lab.labtools import Attach, Attached, NewNetwork
+from tests.lab.labtools import Attach, Attached, NewNetwork, long_except
 
 SITE = "192.0.2.3"
 """The third host's address, where the test plays the site's resolver."""
@@ -106,7 +106,7 @@ def test_containers_find_each_other_by_name_and_the_site_answers_all_else(
         )
 
 
-@pytest.mark.parametrize("driver", ["overlay", "bridge"])
+@pytest.mark.parametrize("driver", long_except(["overlay", "bridge"], "overlay"))
 def test_an_internal_network_has_names_and_no_other_way_to_its_host_or_out(
     site: Host, lab3: Lab, new_network: NewNetwork, attach: Attach, driver: str
 ) -> None:

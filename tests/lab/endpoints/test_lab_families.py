@@ -80,6 +80,7 @@ def released(lab3: Lab) -> Iterator[Path]:
         yield package
 
 
+@pytest.mark.long
 def test_a_host_of_the_released_version_gives_none_of_them_again_and_one_that_goes_back_neither(
     lab3: Lab, released: Path, new_network: NewNetwork, attach: Attach
 ) -> None:

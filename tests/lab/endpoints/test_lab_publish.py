@@ -467,7 +467,10 @@ def bridge_calls_iptables(host: Host, on: bool) -> Iterator[None]:
         yield
 
 
-@pytest.mark.parametrize(("other", "filtered"), [("docker", True), ("ufw", False), ("firewalld", True)])
+@pytest.mark.parametrize(
+    ("other", "filtered"),
+    [("docker", True), ("ufw", False), pytest.param("firewalld", True, marks=pytest.mark.long)],
+)
 def test_where_another_forward_chain_drops_one_pair_of_accepts_lets_us_through(
     lab2: Lab, attach: Attach, other: str, filtered: bool
 ) -> None:

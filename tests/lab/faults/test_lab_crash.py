@@ -68,6 +68,7 @@ def test_a_daemon_that_is_stopped_for_longer_than_detection_loses_nothing_and_it
         assert told(host, "endpoint-up", there) == 1
 
 
+@pytest.mark.long
 def test_kill_9_and_restart_again_and_again_loses_no_packet(
     lab3: Lab, trio_of_endpoints: list[Attached]
 ) -> None:

@@ -169,6 +169,7 @@ def fill_the_last_block(host: Host, network: str, path: str) -> None:
     raise AssertionError("the disk never was full")
 
 
+@pytest.mark.long
 def test_a_disk_that_breaks_stops_what_needs_it_and_nothing_else(
     lab2: Lab, small: Host, pair_of_endpoints: list[Attached]
 ) -> None:

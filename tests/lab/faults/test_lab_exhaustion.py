@@ -23,6 +23,7 @@ def state(host: Host, name: str) -> str:
     return next(str(m["state"]) for m in host.get("members") if m["name"] == name)
 
 
+@pytest.mark.long
 def test_a_daemon_that_stands_still_is_failed_alone_cuts_no_traffic_and_accuses_nobody_when_it_goes_on(
     lab2: Lab, pair_of_endpoints: list[Attached]
 ) -> None:

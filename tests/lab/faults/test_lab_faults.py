@@ -61,6 +61,7 @@ def test_sigterm_leaves_the_data_plane_and_nobody_thinks_the_host_failed(
     assert count(first, "member-failed") == failures
 
 
+@pytest.mark.long
 def test_all_daemons_killed_at_once_come_back_with_every_address_and_no_packet_lost(
     lab3: Lab, trio_of_endpoints: list[Attached], overlay: str
 ) -> None:

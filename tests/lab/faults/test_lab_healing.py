@@ -132,6 +132,7 @@ def lossy3(tmp_path: Path) -> Iterator[Lab]:
     lab.down()
 
 
+@pytest.mark.long
 def test_attaching_and_detaching_under_loss_and_kills_leaves_nothing_behind(lossy3: Lab) -> None:
     lab, seed = lossy3, random.randrange(1000)
     lab.hosts[0].json("network", "create", "net", "--ipv6")

@@ -18,6 +18,7 @@ from meshd.runtime.reconcile import DELETIONS_ASKED_S
 from tests.lab.labtools import (
     STATE_FILES,
     Attached,
+    long_except,
     lose_state,
     no_ping_is_lost,
     pings_between,
@@ -68,7 +69,7 @@ def web_and_db(lab: Lab) -> list[Attached]:
 
 
 @pytest.mark.parametrize("lab", [1], indirect=True)
-@pytest.mark.parametrize("harm", [flip_a_byte, spoil_the_identity])
+@pytest.mark.parametrize("harm", long_except([flip_a_byte, spoil_the_identity], flip_a_byte))
 def test_a_host_alone_keeps_networks_endpoints_and_published_ports(
     lab: Lab, harm: Callable[[Path], None]
 ) -> None:
@@ -170,8 +171,9 @@ def health(host: Host) -> str:
     return " ".join(host.status()["health"])
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("lab", [1], indirect=True)
-@pytest.mark.parametrize("watched_s", [0, pytest.param(ALONE_S + 10, marks=pytest.mark.long)])
+@pytest.mark.parametrize("watched_s", [0, ALONE_S + 10])
 def test_without_any_copy_a_host_alone_writes_networks_and_endpoints_anew_from_its_kernel(
     lab: Lab, watched_s: float
 ) -> None:
@@ -207,6 +209,7 @@ def test_without_any_copy_a_host_alone_writes_networks_and_endpoints_anew_from_i
     assert web.endpoint["id"][:8] not in addressed(host)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("lab", [2], indirect=True)
 def test_without_any_copy_an_older_state_costs_no_packet_and_only_what_no_peer_knows_loses_its_name(
     lab: Lab,
@@ -302,6 +305,7 @@ def test_what_the_released_version_ran_is_adopted_with_its_published_ports(lab: 
         assert fetched(host, host.address, 8080) == "hello"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("lab", [1], indirect=True)
 def test_a_container_on_the_lan_that_a_backup_lacks_is_adopted(lab: Lab) -> None:
     (host,) = lab.hosts

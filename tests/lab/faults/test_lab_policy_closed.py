@@ -7,7 +7,7 @@ import pytest
 
 from meshctl.client import Client
 from meshctl.lab.host import wait_for
-from tests.lab.labtools import lose_state
+from tests.lab.labtools import long_except, lose_state
 from tests.support.lab_services import PROTOCOLS, PUBLISHED, set_br_netfilter, site_in
 from tests.support.sockets import SILENCE_S, Server, ask, connect, exchange, socket_in
 
@@ -125,7 +125,7 @@ def test_rules_hold_while_the_daemon_is_away_or_loses_its_state_and_return_after
         exchange(connection)
 
 
-@pytest.mark.parametrize("br_netfilter", [False, True])
+@pytest.mark.parametrize("br_netfilter", long_except([False, True], True))
 def test_rules_hold_through_services_and_published_ports(lab3, shop, attach, br_netfilter):
     one, two, three = lab3.hosts
     set_br_netfilter(lab3, br_netfilter)

@@ -126,6 +126,7 @@ def test_a_restarted_daemon_finds_its_devices_right(narrow: Lab) -> None:
     assert [e for e in host.events() if e["kind"] == "kernel-repaired"] == []
 
 
+@pytest.mark.long
 def test_a_host_whose_underlay_shrinks_keeps_its_networks_and_says_what_is_lost(
     tmp_path_factory: pytest.TempPathFactory,
 ) -> None:

@@ -98,7 +98,7 @@ def way_out(ns: str, destination: str = LAN_V4) -> dict[str, Any]:
     return dict(json.loads(wires.ip("-j", "-n", ns, "route", "get", destination))[0])
 
 
-@pytest.mark.parametrize("order", [(0, 1), (1, 0)])
+@pytest.mark.parametrize("order", [pytest.param((0, 1), marks=pytest.mark.long), (1, 0)])
 def test_routes_and_ports_do_not_depend_on_the_order_of_two_networks(
     lab2: Lab, plugin: Plugin, new_network: NewNetwork, order: tuple[int, int]
 ) -> None:
@@ -126,7 +126,9 @@ PODMAN_RULES = """table inet podman {
 }"""
 
 
-@pytest.mark.parametrize(("ours", "podmans"), [("eth0", "eth1"), ("eth1", "eth0")])
+@pytest.mark.parametrize(
+    ("ours", "podmans"), [("eth0", "eth1"), pytest.param("eth1", "eth0", marks=pytest.mark.long)]
+)
 def test_a_port_answers_when_podmans_own_bridge_is_set_up_afterwards(
     lab2: Lab, plugin: Plugin, new_network: NewNetwork, ours: str, podmans: str
 ) -> None:

@@ -210,8 +210,10 @@ def test_a_reload_uses_what_it_can_and_names_what_needs_a_restart(host: Host) ->
     ("file", "text", "error"),
     [
         ("meshd.toml", "[gossip]\nprot = 1\n", "meshd.toml: gossip.prot: unknown key"),
-        ("meshd.toml", '[log]\nlevel = "loud"\n', "meshd.toml: log.level: "),
-        ("meshd.toml", "[log\n", "meshd.toml: not TOML"),
+        pytest.param(
+            "meshd.toml", '[log]\nlevel = "loud"\n', "meshd.toml: log.level: ", marks=pytest.mark.long
+        ),
+        pytest.param("meshd.toml", "[log\n", "meshd.toml: not TOML", marks=pytest.mark.long),
         ("keyring", "zz\n", "keyring: line 1: not KEYID:BASE64"),
     ],
 )

@@ -11,7 +11,7 @@ import pytest
 
 from meshctl.lab import wires
 from meshctl.lab.host import SETTLE_S, wait_for
-from tests.lab.labtools import lose_state
+from tests.lab.labtools import long_except, lose_state
 from tests.support.lab_services import site_in
 from tests.support.published import server_in
 from tests.support.sockets import socket_in
@@ -110,11 +110,15 @@ def wait_states(host, service, **wanted):
     host.wait_in_sync()
 
 
-@pytest.mark.parametrize(
-    "flags",
-    ["--ipv6", "--internal", "-d bridge", "--host-access", "--opt default-route=no", "--subnet fd00:7::/64",
-     "--subnet fd00:8::/64 --internal", "--subnet fd00:9::/64 --host-access"],
+KINDS = (
+    "--ipv6", "--internal", "-d bridge", "--host-access", "--opt default-route=no", "--subnet fd00:7::/64",
+    "--subnet fd00:8::/64 --internal", "--subnet fd00:9::/64 --host-access",
 )  # fmt: skip
+
+
+@pytest.mark.parametrize(
+    "flags", long_except(KINDS, "--ipv6", "--internal", "--subnet fd00:9::/64 --host-access")
+)
 def test_a_check_reaches_its_backend_on_every_kind_of_network(lab3, new_network, site, backend, flags):
     host, network = lab3.hosts[0], new_network(*flags.split())
     web = backend(host, network)

@@ -10,6 +10,7 @@ from meshctl.client import Client
 from meshctl.lab import wires
 from meshctl.lab.host import wait_for
 from tests.lab import wireguard
+from tests.lab.labtools import long_except
 from tests.support.lab_services import (
     PROTOCOLS,
     PUBLISHED,
@@ -81,7 +82,7 @@ def tunnels(lab3, kind):
 
 
 @pytest.mark.guest
-@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("kind", long_except(KINDS, "overlay", "bridge"))
 def test_a_service_refuses_while_empty_then_balances_and_keeps_the_callers_address(
     lab3, tunnels, site, new_network, attach, kind
 ):
@@ -114,7 +115,7 @@ def test_other_networks_and_the_lan_cannot_reach_a_service(lab3, site, overlay, 
 
 
 @pytest.mark.guest
-@pytest.mark.parametrize("kind", ["overlay", "host-access", "encrypted"])
+@pytest.mark.parametrize("kind", long_except(["overlay", "host-access", "encrypted"], "overlay"))
 def test_a_published_port_is_open_on_every_host_and_keeps_the_clients_address(
     lab3, tunnels, site, new_network, attach, kind
 ):

@@ -11,7 +11,7 @@ from meshctl.errors import Failed
 from meshctl.lab import wires
 from meshctl.lab.cluster import Lab
 from meshctl.lab.host import wait_for
-from tests.lab.labtools import lose_state, released_package
+from tests.lab.labtools import long_except, lose_state, released_package
 from tests.support.lab_services import PROTOCOLS, PUBLISHED, SPREAD_S, set_br_netfilter, site_in
 from tests.support.sockets import ask, connect, exchange
 
@@ -48,7 +48,7 @@ def no_request_is_lost(*ways):
     assert [result for result in results if isinstance(result, str)] == []
 
 
-@pytest.mark.parametrize("end", ["stop", "kill"])
+@pytest.mark.parametrize("end", long_except(["stop", "kill"], "kill"))
 def test_no_request_is_lost_while_the_daemons_are_down_or_restart(lab3, site, new_network, attach, end):
     one, two, three = lab3.hosts
     set_br_netfilter(lab3, False)
