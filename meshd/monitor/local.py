@@ -4,20 +4,25 @@ They are a full conntrack table, a change of the forwarding sysctls, and a conta
 or has lost its address or MAC.
 """
 
-from pathlib import Path
+import itertools
+import os
+from collections.abc import Sequence
 
 from meshd import shell
 from meshd.alarms import AlarmKind
 from meshd.config import PEERS_NAMED_MAX
 from meshd.model import HOST_NETNS, EndpointId, text_first, text_id, text_ip, text_mac
 from meshd.plan import names
+from meshd.plan.objects import PeerDevice
 from meshd.runtime.cluster import Cluster
 
 CONNTRACK_FULL = AlarmKind("conntrack-full", check="conntrack")
 BROKEN_ENDPOINT = AlarmKind("broken-endpoint", check="endpoints")
 FULL = 0.99  # conntrack counts as full at this fraction; entries keep expiring, so it rarely reaches 100%
-PER_ROUND = 16  # endpoints inspected in each round, which bounds the idle cost
-SYSCTLS = Path("/proc/sys/net")
+# Reading one container's interface takes three netlink requests. These two values bound the idle cost.
+BATCH = 8  # endpoints inspected at a time
+BATCH_EVERY_S = 30.0
+SYSCTLS = "/proc/sys/net"
 
 
 def conntrack_limit(count: int, most: int) -> str:
@@ -31,8 +36,10 @@ class LocalChecks:
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
-        self._due: list[EndpointId] = []
-        self._faults: dict[EndpointId, str] = {}
+        self._due: list[EndpointId] = []  # the endpoints that the current pass has not reached yet
+        self._batch_at = 0.0  # when the next batch of them is inspected
+        self._suspects: list[EndpointId] = []  # endpoints whose fault was seen only once
+        self._faults: dict[EndpointId, str] = {}  # the reported faults, least recently inspected first
 
     async def run(self, *, thorough: bool = False) -> None:
         """Check the sysctls and the next few endpoints (all, if ``thorough``). Raises KernelError."""
@@ -53,25 +60,56 @@ class LocalChecks:
 
     async def _check_endpoints(self, *, thorough: bool) -> None:
         cluster = self._cluster
-        due = self._due or [*cluster.attachments]
-        batch, self._due = ([*cluster.attachments], due) if thorough else (due[:PER_ROUND], due[PER_ROUND:])
-        faults = {id_: fault for id_ in {*batch, *self._faults} if (fault := await self._fault(id_))}
-        # An interface is also down while a runtime sets it up, so only a lasting fault is reported.
-        lasting = sorted(fault for id_, fault in faults.items() if thorough or id_ in self._faults)
-        self._faults = faults
+        suspects, self._suspects = self._suspects, []
+        batch = [*cluster.attachments] if thorough else [*suspects, *self._next_batch()]
+        batch += [id_ for id_ in self._faults if id_ not in cluster.attachments]
+        if not batch:
+            return
+        faults = await self._inspect(batch)
+        if any(id_ in self._faults and not faults[id_] for id_ in batch):
+            # One repair often ends many faults, which would take long to notice batch by batch.
+            faults |= await self._inspect([id_ for id_ in self._faults if id_ not in faults])
+        for id_, fault in faults.items():
+            # An interface is also down while a runtime sets it up, so a fault must be seen twice.
+            confirmed = self._faults.pop(id_, "") or id_ in suspects or thorough
+            if fault and confirmed:
+                self._faults[id_] = fault
+            elif fault:
+                self._suspects.append(id_)
+        lasting = sorted(self._faults.values())
         hint = "restart the container, or run meshctl trace to it for the command that repairs it"
         alarm = BROKEN_ENDPOINT(text_first(lasting, PEERS_NAMED_MAX), hint) if lasting else None
         cluster.alarms.update(BROKEN_ENDPOINT, alarm)
 
-    async def _fault(self, id_: EndpointId) -> str:
-        """Describe what is wrong with an endpoint's interface, or return ""."""
+    def _next_batch(self) -> list[EndpointId]:
+        """Return some broken endpoints and the next ones in turn, or nothing if it is too early."""
         cluster = self._cluster
-        at, endpoint = cluster.attachments.get(id_), cluster.endpoints.get(id_)
-        if at is None or endpoint is None or at.netns_cookie == HOST_NETNS:
-            return ""
-        found = await cluster.reconciler.in_kernel_thread(cluster.kernel.far_end, at.host_if)
-        # Not a fault: the interface is not in the container yet, or was deleted and its endpoint will be too.
-        if found is None:
+        if cluster.now() < self._batch_at:
+            return []
+        self._batch_at = cluster.now() + BATCH_EVERY_S
+        due = self._due or [*cluster.attachments]
+        self._due = due[BATCH:]
+        return [*dict.fromkeys([*itertools.islice(self._faults, BATCH), *due[:BATCH]])]
+
+    async def _inspect(self, ids: Sequence[EndpointId]) -> dict[EndpointId, str]:
+        """Return each endpoint's fault, or "" if it has none. Other kernel work can run between batches."""
+        cluster, faults = self._cluster, dict.fromkeys(ids, "")
+
+        def read(devices: dict[EndpointId, str]) -> dict[EndpointId, PeerDevice | None]:
+            return {id_: cluster.kernel.far_end(device) for id_, device in devices.items()}
+
+        for start in range(0, len(ids), BATCH):
+            here = ((id_, cluster.attachments.get(id_)) for id_ in ids[start : start + BATCH])
+            devices = {id_: at.host_if for id_, at in here if at and at.netns_cookie != HOST_NETNS}
+            found = await cluster.reconciler.in_kernel_thread(read, devices)
+            faults |= {id_: self._fault(id_, device) for id_, device in found.items()}
+        return faults
+
+    def _fault(self, id_: EndpointId, found: PeerDevice | None) -> str:
+        """Describe what is wrong with an endpoint's interface, or return ""."""
+        at, endpoint = self._cluster.attachments.get(id_), self._cluster.endpoints.get(id_)
+        # An interface that is not found is not in its container yet, or is gone, which removes the endpoint.
+        if at is None or endpoint is None or found is None:
             return ""
         called = f"{endpoint.name or text_id(id_)[:8]}'s interface {found.name}"
         if not found.up:
@@ -87,6 +125,10 @@ class LocalChecks:
 def _sysctl(name: str) -> int:
     """Read a network sysctl. Return 0 if the kernel lacks it."""
     try:
-        return int((SYSCTLS / name).read_text())
+        descriptor = os.open(f"{SYSCTLS}/{name}", os.O_RDONLY)  # a text file object costs more than the read
+        try:
+            return int(os.read(descriptor, 32))
+        finally:
+            os.close(descriptor)
     except (OSError, ValueError):
         return 0
