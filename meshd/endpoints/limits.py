@@ -56,7 +56,7 @@ def neighbour_alarm(
 ) -> Alarm | None:
     """Return an alarm if the neighbour tables are too small.
 
-    ``before`` holds the limits and counters from when the daemon started.
+    ``before`` holds the limits and counters from when the daemon started or the limit was last raised.
     """
     for family, limit in limits.items():
         name = _SYSCTL.get(family)
@@ -83,11 +83,16 @@ class NeighbourWatch:
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
-        self._first: Mapping[int, NeighLimit] = {}  # the limits at the first check
+        self._before: dict[int, NeighLimit] = {}  # at the first check, or when the limit was last raised
+        self._limits: dict[int, NeighLimit] = {}  # at the previous check
 
     async def check(self) -> None:
         """Raise or clear the alarm. Call periodically."""
         cluster = self._cluster
         limits = await cluster.reconciler.in_kernel_thread(cluster.kernel.neighbour_limits)
-        self._first = self._first or limits
-        cluster.alarms.update(NEIGHBOURS, neighbour_alarm(neighbours_needed(cluster), limits, self._first))
+        for family, limit in limits.items():
+            # Overflows from before the operator raised the limit say nothing about the new limit.
+            if family not in self._before or limit.most > self._limits[family].most:
+                self._before[family] = limit
+        self._limits |= limits
+        cluster.alarms.update(NEIGHBOURS, neighbour_alarm(neighbours_needed(cluster), limits, self._before))

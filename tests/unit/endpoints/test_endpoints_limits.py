@@ -5,7 +5,13 @@ import socket
 import pytest
 from msgspec.structs import replace
 
-from meshd.endpoints.limits import BRIDGE_PORTS_MAX, check_ports, neighbour_alarm, neighbours_needed
+from meshd.endpoints.limits import (
+    BRIDGE_PORTS_MAX,
+    NeighbourWatch,
+    check_ports,
+    neighbour_alarm,
+    neighbours_needed,
+)
 from meshd.endpoints.request import AttachRequest, Netns
 from meshd.errors import Unavailable
 from meshd.kernel.host.neighlimits import NeighLimit
@@ -94,3 +100,15 @@ def test_tables_of_other_families_and_overflows_of_unknown_age_are_passed_over()
     assert "limit is 1000; raise net.ipv4.neigh.default.gc_thresh3" in text_of(
         neighbour_alarm({V4: 800}, limits, {})
     )
+
+
+async def test_an_overflow_is_reported_until_the_limit_is_raised(monkeypatch):
+    (host,) = World().hosts
+    watch, reported = NeighbourWatch(host), []
+    for limit in ((1024, 0), (1024, 3), (1024, 3), (32768, 5), (32768, 5), (32768, 6)):
+        monkeypatch.setattr(
+            host.kernel, "neighbour_limits", lambda now=limit: {V4: NeighLimit(*now)}, raising=False
+        )
+        await watch.check()
+        reported.append("neighbours" in host.alarms)
+    assert reported == [False, True, True, False, False, True]
