@@ -12,6 +12,7 @@ from meshctl.table import coloured_state, measure, pairs, printable
 DRIFT = ("missing", "stale")
 DRAINING = "accepts no new endpoints until you run meshctl undrain"
 SHOWN = 5  # maximum number of hosts named in one line
+GOSSIP_PORT = 7947  # the default, for a member whose port is not known
 
 
 @click.command()
@@ -52,8 +53,10 @@ def _troubles(client: Client, found: dict[str, Any]) -> list[str]:
     if cluster.get("failed") or cluster.get("suspect"):
         members = client.get("members")
         if failed := _names(members, "failed"):
+            ports = {each.get("port") or GOSSIP_PORT for each in members if each.get("state") == "failed"}
             lines.append(
-                f"failed: {failed}: start meshd there, or open UDP and TCP 7947 in both directions; "
+                f"failed: {failed}: start meshd there, or open UDP and TCP "
+                f"{', '.join(sorted(map(printable, ports)))} in both directions; "
                 f"if it is permanently off: {forget_command(_failed_host(members))}"
             )
         if suspect := _names(members, "suspect"):

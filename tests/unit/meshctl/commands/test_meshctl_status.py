@@ -106,3 +106,9 @@ def test_the_remedy_names_a_single_failed_host_unambiguously(daemon, meshctl, ot
     ]
     daemon.answers |= {"GET /v1/status": (200, ILL), "GET /v1/members": (200, members)}
     assert f"meshctl forget {named} --fenced" in meshctl("status").stdout
+
+
+def test_the_port_to_open_is_the_failed_hosts_own(daemon, meshctl):
+    daemon.answers["GET /v1/status"] = (200, ILL)
+    daemon.answers["GET /v1/members"] = (200, [{"name": "host2", "state": "failed", "port": 8000}])
+    assert "open UDP and TCP 8000 in both directions" in meshctl("status").stdout
