@@ -17,11 +17,15 @@ from meshd import shell
 from meshd.diagnose import causes
 from meshd.diagnose.causes import Place, Traffic
 from meshd.diagnose.facts import Device, End, Path, Route, Seen, Step, Survey, Underlay
+from meshd.plan.names import MARK
 
 LOST = "last seen"
 """The name of the diagnosis step that says where the probes disappeared when the cause is unknown."""
 
 DNS_PORT = 53
+# If no resolver can be reached, meshd tells the container so with an ICMP error. It produces that error by
+# having this chain reject a copy of the query (dns/redirect.py), so a drop there is never the fault.
+UNREACHABLE_CHAIN = f"chain m_host of table inet {MARK}_names"
 NOT_OUTPUT, NOT_INPUT = ("INPUT", "FORWARD", "PREROUTING"), ("OUTPUT", "FORWARD", "POSTROUTING")
 UNDERLAY = "its interface to the other hosts"
 SOURCE_NAT = ("snat", "masquerade")
@@ -670,7 +674,8 @@ class _Journey:
             yield from causes.misrouted(place, inside.routes.get("out"))
             yield from causes.traffic_control(place, [device], what)
         yield from causes.changed(host, seen, what, traffic, "notrack")
-        yield from causes.dropped(host, seen, what, traffic)
+        if not seen.dropped.endswith(UNREACHABLE_CHAIN):
+            yield from causes.dropped(host, seen, what, traffic)
         if "arrives" in seen.stages and not seen.stages & {"leaves", "taken"}:
             if not path.udp:  # UDP probes here are DNS queries, which the host answers and never forwards
                 yield from _not_forwarding(

@@ -284,6 +284,26 @@ def test_an_outside_name_is_resolved_and_a_failure_followed_to_the_hosts_resolve
 
 
 @pytest.mark.long
+def test_meshds_report_of_an_unreachable_resolver_is_not_taken_for_the_fault(site, tmp_path):
+    """The container uses its host's resolver, so meshd answers with an ICMP error when it cannot relay."""
+    resolv_conf, trace = tmp_path / "resolv.conf", "web www.example"
+    resolv_conf.write_text("nameserver 192.0.2.254\n")  # the gateway, on which no resolver listens
+    dnssite.use_resolv_conf(site.host, resolv_conf.read_text(), until="192.0.2.254")
+    script = f"mount --bind {resolv_conf} /etc/resolv.conf; echo; exec sleep 100"
+    command = [*site.enter["web"], "unshare", "--mount", "--propagation", "private", "sh", "-ec", script]
+    case = iptables("host1", "iptables-nft", "filter", "OUTPUT -o eth0 -p udp --dport 53 -j DROP", "")
+    with subprocess.Popen(command, stdout=subprocess.PIPE) as process:
+        try:
+            assert process.stdout.readline()
+            assert "to the resolver 192.0.2.254, and no answer comes back" in site.trace(trace)["verdict"]
+            site.run(case.script, check=True)
+            assert "host1 drops the queries that meshd relays" in site.trace(trace)["verdict"]
+        finally:
+            site.run(case.undo, check=False)
+            process.kill()
+
+
+@pytest.mark.long
 @pytest.mark.parametrize(("name", "number"), [("host's overlapping subnet", 0), ("port state", 1)])
 def test_doctor_finds_a_fault_on_the_way_to_a_container_and_traffic_flows_after_its_remedy(
     site, name, number
