@@ -168,15 +168,14 @@ async def clocks(cluster: Cluster) -> Finding:
     return Finding("clock", OK, f"within {max(abs(most), 0.1):.1f} s of {len(off)} other hosts")
 
 
-async def _unnoticed(cluster: Cluster) -> list[Finding]:
+async def _unnoticed(cluster: Cluster) -> Finding | None:
     """Look now for missing kernel objects, because the daemon is slow to notice iptables-legacy changes."""
     with suppress(KernelError), trio.move_on_after(COMPARE_S):
         if not any(cluster.reconciler.counts().values()):
-            missing = (await cluster.reconciler.diff())["missing"]
-            return [
-                Finding("kernel", WARN, f"{each.what}: {each.why}", "meshctl diff") for each in missing[:1]
-            ]
-    return []
+            for each in (await cluster.reconciler.diff())["missing"][:1]:
+                remedy = each.why.partition("; run: ")[2] or "meshctl diff"
+                return Finding("kernel", WARN, f"{each.what}: {each.why}", remedy)
+    return None
 
 
 async def examine(cluster: Cluster) -> list[Finding]:
@@ -184,7 +183,9 @@ async def examine(cluster: Cluster) -> list[Finding]:
     with suppress(KernelError):
         await cluster.part(LocalChecks).run(thorough=True)
     found = [look(cluster) for look in LOOKED_AT]
-    found += [*await _unnoticed(cluster), *await hostsurvey.findings(cluster)]
+    if unnoticed := await _unnoticed(cluster):
+        found = [unnoticed if each.check == unnoticed.check else each for each in found]
+    found += await hostsurvey.findings(cluster)
     found += [await clocks(cluster), *watched(cluster)]
     found += [
         Finding(check.name, OK if check.passed else WARN, check.detail, check.remedy)

@@ -507,6 +507,7 @@ def _silent_daemons(path: Path, state: State) -> Iterator[Step]:
         if state != "wrong" and path.tunnelled and found.timed_out:
             port, hosts = path.gossip_port, f"{other.host_name} and {end.host_name}"
             why = f"{end.host_name} runs, but TCP port {port} is blocked between {hosts}"
+            remedy = remedy.removeprefix(f"see that {end.host_name} runs, and ")
         elif route is not None and route.neighbour == "failed" and not route.gateway:
             why += (
                 f"; {other.host_name} cannot even resolve its MAC, so it is off, its link is down, "

@@ -68,7 +68,7 @@ class ContainerNames:
                     f"cannot read container names: {settings.socket}: {error.strerror}",
                     "set [docker] names = false, or add the daemon's user to the socket's group "
                     "with SupplementaryGroups=docker",
-                    remedy="systemctl edit meshd",
+                    remedy="systemctl edit meshd && systemctl restart meshd",
                 )
             )
         else:

@@ -80,3 +80,24 @@ def test_a_caller_beside_a_replica_gets_the_services_address_as_the_manual_says(
     assert resolved("web", "--dns-search", "mesh.internal", "--dns-opt", "ndots:1") == service["ips"][0]
     here.well("rm", "-f", "web1")
     here.host.json("service", "rm", "web")
+
+
+def test_the_command_that_status_prints_applies_a_label_to_an_existing_service(pair):
+    here, _ = pair
+    here.host.json("service", "create", "blue", "shop", "--port", "81", "--publish", "8081:81")
+    label = ("--label", "meshd.service=shop 80:8000 publish=8080:80 check=tcp affinity")
+    here.run(
+        "shop1", "blue", *label, command=("sh", "-c", "echo hello >/tmp/index.html; httpd -f -p 8000 -h /tmp")
+    )
+
+    def lines():
+        return [line for line in here.host.status()["health"] if "differs from service" in line]
+
+    wait_for("status reports the label", SETTLE_S, lines)
+    done = here.host.run("sh", "-c", lines()[0].partition("to apply the label: ")[2])
+    assert not done.returncode, done.stderr
+    wait_for("the warning ends", SETTLE_S, lambda: not lines())
+    fetch = ("curl", "-sm", "2", f"{here.host.address}:8080")
+    wait_for("the published port answers", SETTLE_S, lambda: here.host.run(*fetch).stdout == "hello\n")
+    here.well("rm", "-f", "shop1")
+    here.host.json("service", "rm", "shop")

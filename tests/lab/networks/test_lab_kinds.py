@@ -178,6 +178,11 @@ def test_a_card_that_spoils_what_it_computes_of_ipv6_is_told_apart_from_a_way_th
     try:
         subprocess.run([*lan, SPOILS_V6.format(yet_to_be_computed)], check=True)
         wait_for("it is wrong", 60, lambda: detail() == "wrong at host2 (IPv6); right at host2 (IPv4)")
+        (remedy,) = [each["remedy"] for each in first.get("doctor") if each["check"] == "checksums"]
+        assert remedy.startswith("ethtool -K eth0 ")
+        assert not first.run("sh", "-c", remedy).returncode
+        wait_for("the remedy lets the packets through", 60, lambda: detail() == "right at host2")
+        assert not first.run("sh", "-c", remedy.replace(" off", " on")).returncode
         subprocess.run([*lan, CLOSED_V6], check=True)
         wait_for("it is closed", 60, lambda: detail() == "right at host2 (IPv4); no answer from host2 (IPv6)")
         assert first.status()["health"] == []

@@ -1,6 +1,7 @@
 """What `meshctl doctor` says about Kubernetes nodes. Hosts are in memory."""
 
 import pytest
+import trio
 
 from meshd.diagnose import kubernetes
 from meshd.endpoints import hostaccess
@@ -74,9 +75,10 @@ async def test_the_loopback_plugin_must_be_beside_meshd(plugins, installed, pass
 async def test_the_remedy_copies_a_packaged_loopback_plugin(plugins, tmp_path):
     (host,) = await nodes()
     plugins("opt/meshd", "usr/loopback")
-    assert (
-        failed(host)["Kubernetes plugins"].remedy == f"install -D -t {tmp_path}/opt {tmp_path}/usr/loopback"
-    )
+    remedy = failed(host)["Kubernetes plugins"].remedy
+    assert remedy == f"install -D -t {tmp_path}/opt {tmp_path}/usr/loopback"
+    await trio.run_process(["sh", "-c", remedy])
+    assert not failed(host)
 
 
 async def test_missing_br_netfilter_is_reported(plugins):
