@@ -105,6 +105,20 @@ def together(*parameters: Callable[[Any], Any]) -> Callable[[F], F]:
     return decorate
 
 
+def repeatable(*names: str, text: str, **settings: Any) -> Callable[[F], F]:
+    """Add an option that may be given several times. ``text`` is its help."""
+    return click.option(*names, multiple=True, help=f"{text} Repeatable.", **settings)
+
+
+def exactly_one(command: str, kind: str, given: Mapping[str, object]) -> None:
+    """Raise WrongUsage unless exactly one parameter has a value. ``kind`` is "option" or "argument"."""
+    count = sum(map(bool, given.values()))
+    if count == 0:
+        raise WrongUsage(f"missing {kind}: {' or '.join(given)}", f"meshctl {command} --help")
+    if count > 1:
+        raise WrongUsage(f"{' and '.join(given)} are mutually exclusive", f"meshctl {command} --help")
+
+
 def accept_output(command: click.Command) -> click.Command:
     """Add the options ``-o`` and ``--json`` to a command and its subcommands, where they are missing."""
     if isinstance(command, click.Group):

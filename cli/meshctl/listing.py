@@ -13,7 +13,7 @@ import click
 
 from meshctl import terminal
 from meshctl.errors import WrongUsage
-from meshctl.group import together
+from meshctl.group import repeatable, together
 from meshctl.output import Invocation
 from meshctl.table import Safe, printable, table
 
@@ -97,17 +97,16 @@ class Listing:
             choice = Choice(self.filter(rest.pop("filters")), order, write)
             function(invocation, choice=choice, **rest)
 
-        by_label = "Use label=KEY or label=KEY=VALUE for labels. " if LABELS in self.columns else ""
+        by_label = " Use label=KEY or label=KEY=VALUE for labels." if LABELS in self.columns else ""
         return together(
             click.pass_obj,
             click.option("-q", "--quiet", is_flag=True, help=f"Print only the {self.quiet} column."),
-            click.option(
+            repeatable(
                 "--filter",
                 "filters",
                 metavar="COLUMN=VALUE",
-                multiple=True,
-                help="Show only entries whose COLUMN equals VALUE. "
-                f"Names and ids also match in part. {by_label}Repeatable.",
+                text="Show only entries whose COLUMN equals VALUE. "
+                f"Names and ids also match in part.{by_label}",
             ),
             click.option(
                 "--format",

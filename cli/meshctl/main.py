@@ -25,7 +25,7 @@ COMMANDS: dict[str, tuple[str, str]] = {
     "join": ("setup.join", "Join this host to a cluster."),
     "status": ("commands.status", "Show the health of this host and the cluster."),
     "members": ("commands.cluster", "List the cluster's hosts."),
-    "config": ("commands.config", "Show the daemon's current settings."),
+    "config": ("commands.cluster", "Show the daemon's current settings."),
     "reload": ("commands.lifecycle", "Reload the daemon's configuration file."),
     "drain": ("commands.lifecycle", "Stop accepting new endpoints on this host."),
     "undrain": ("commands.lifecycle", "Accept new endpoints on this host again."),

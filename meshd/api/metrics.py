@@ -43,11 +43,9 @@ async def response(cluster: Cluster) -> Response:
 
 def render(cluster: Cluster) -> bytes:
     """Return all metrics in Prometheus' text format."""
-    from prometheus_client import CollectorRegistry, generate_latest
+    from prometheus_client import generate_latest
 
-    registry = CollectorRegistry(auto_describe=False)
-    registry.register(_Collector(cluster))
-    return generate_latest(registry)
+    return generate_latest(_Collector(cluster))
 
 
 class _Collector:

@@ -271,7 +271,7 @@ def wish(
     ]
     labels, dropped = labels_of(args, said.get("labels"), task)
     settings = config.raw.get(NETAVARK)
-    podman: Netavark | None = None if settings is None else convert(settings, Netavark, NETAVARK)
+    podman = None if settings is None else convert(settings, Netavark, NETAVARK)
     request = {
         "network": config.network,
         "netns": netns,
@@ -347,8 +347,7 @@ def _aliases(said: object, config: Config) -> tuple[str, ...]:
     """Read aliases: a list, or podman's object of lists by network."""
     if isinstance(said, dict):
         said = said.get(config.name, [])
-    found: tuple[str, ...] = convert(said or [], tuple[str, ...], "runtimeConfig.aliases")
-    return found
+    return convert(said or [], tuple[str, ...], "runtimeConfig.aliases")
 
 
 def _cloud_foundry_aliases(config: Config) -> tuple[str, ...]:
@@ -373,8 +372,7 @@ def _dns(static: object, runtime: object) -> Dns:
     if runtime:
         found = convert(lower(runtime), RuntimeDns, "runtimeConfig.dns")
         return Dns(nameservers=found.servers, search=found.searches, options=found.options)
-    said: Dns = convert(lower(static or {}), Dns, "dns")
-    return said
+    return convert(lower(static or {}), Dns, "dns")
 
 
 def _address(text: str) -> str:

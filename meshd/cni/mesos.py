@@ -68,7 +68,7 @@ class _Args(msgspec.Struct, frozen=True):
 
 def read(args: Mapping[str, Any]) -> NetworkInfo:
     """Read the configuration's `args`. Raises BadRequest for a request that meshd cannot honour."""
-    info: NetworkInfo = convert(args.get(KEY) or {}, _Args, f'args["{KEY}"]').network_info
+    info = convert(args.get(KEY) or {}, _Args, f'args["{KEY}"]').network_info
     if info.groups:
         raise BadRequest(
             f"{WHERE}.groups: meshd has no network groups", "use a separate network for each group"

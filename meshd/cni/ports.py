@@ -33,7 +33,7 @@ async def take_over(
     cluster: Cluster, id_: EndpointId, siblings: Sequence[EndpointId], asked: Sequence[Publication]
 ) -> None:
     """Take over the requested ports from the container's endpoints with higher interface numbers."""
-    for sibling in _live(cluster, siblings):
+    for sibling in siblings:
         if _order(cluster, id_) < _order(cluster, sibling):
             await _move(cluster, sibling, id_, asked)
 
@@ -44,7 +44,7 @@ async def transfer(cluster: Cluster, id_: EndpointId, siblings: Sequence[Endpoin
     A failure is only logged, because a DEL must succeed even on a full disk.
     """
     try:
-        for sibling in sorted(_live(cluster, siblings), key=lambda each: _order(cluster, each)):
+        for sibling in sorted(siblings, key=lambda each: _order(cluster, each)):
             await _move(cluster, id_, sibling, _published(cluster, id_))
     except MeshdError as error:
         what = "could not move published ports to the container's other network"
@@ -64,12 +64,8 @@ async def _move(
         await amend.redistribute_ports(cluster, {source: at_source, target: at_target})
 
 
-def _live(tables: Tables, ids: Sequence[EndpointId]) -> list[EndpointId]:
-    return [id_ for id_ in ids if id_ in tables.endpoints]
-
-
 def _order(tables: Tables, id_: EndpointId) -> tuple[float, str]:
-    endpoint = tables.endpoints.get(id_)  # it may have been detached during an earlier move
+    endpoint = tables.endpoints.get(id_)  # it may have been detached meanwhile
     return (rank(endpoint.ifname), endpoint.ifname) if endpoint else (float("inf"), "")
 
 

@@ -11,8 +11,7 @@ from meshd.cni.records import QUEUE
 from meshd.errors import Unavailable
 from meshd.http.credentials import Access
 from meshd.http.listen import stand
-from meshd.http.server import Server
-from meshd.http.serving import ApiServer
+from meshd.http.server import ApiServer, Server
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.watchdog import Loop
 

@@ -12,8 +12,7 @@ from meshd.docker import plugin
 from meshd.errors import MeshdError
 from meshd.http.credentials import Access
 from meshd.http.listen import Listeners, stand
-from meshd.http.server import Server
-from meshd.http.serving import ApiServer
+from meshd.http.server import ApiServer, Server
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.watchdog import Loop
 

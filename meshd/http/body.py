@@ -38,7 +38,7 @@ def decode(body: bytes, form: type[T]) -> T:
         raise BadRequest(f"body: not JSON: {error}{_there(body, str(error))}") from None
 
 
-def convert(value: object, form: Any, where: str) -> Any:
+def convert(value: object, form: type[T], where: str) -> T:
     """Convert a decoded value into ``form``. Raises BadRequest.
 
     ``where`` is the value's path in the request, or "" for the request itself.

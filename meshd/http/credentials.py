@@ -57,6 +57,4 @@ class Access(NamedTuple):
 
     def may_read(self, peer: Peer) -> bool:
         """Return whether the peer may use the API at all."""
-        return self.may_change(peer) or (
-            self.readers is not None and self.readers in (peer.gid, *peer.groups)
-        )
+        return self.may_change(peer) or self.readers in (peer.gid, *peer.groups)

@@ -20,6 +20,7 @@ from meshd.http.connection import Connection
 from meshd.http.credentials import Peer, credentials
 from meshd.http.errors import error_response
 from meshd.http.exchange import Handler, Response
+from meshd.http.listen import Listeners
 from meshd.runtime.watchdog import Loop
 
 API_STOP_S = 5.0  # how long a stopping server waits for requests in progress
@@ -238,3 +239,28 @@ class Server:
 def _turn_away(sock: socket.socket, answer: bytes) -> None:
     with sock, suppress(OSError):
         sock.send(answer)
+
+
+class ApiServer:
+    """An HTTP server and its listening sockets. Run ``serve`` in a task, and call ``stop`` to end it."""
+
+    def __init__(self, standing: Listeners, server: Server) -> None:
+        self._standing = standing
+        self._server = server
+        self._ended = trio.Event()
+
+    async def serve(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        """Serve until ``stop``. The task counts as started once connections are accepted."""
+        try:
+            await self._server.serve(self._standing.sockets, task_status)
+        finally:
+            self._standing.close()
+            self._ended.set()
+
+    async def stop(self) -> None:
+        """Stop accepting requests, end streams, and wait up to API_STOP_S for requests in progress.
+
+        A socket that the daemon created is removed. One passed by systemd stays in place.
+        """
+        self._server.stop()
+        await self._ended.wait()

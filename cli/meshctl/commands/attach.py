@@ -15,8 +15,8 @@ import click
 
 from meshctl.client import Client
 from meshctl.commands import endpoint as endpoints
-from meshctl.errors import CommandError, Failed, NotFound, WrongUsage
-from meshctl.group import together
+from meshctl.errors import CommandError, Failed, NotFound
+from meshctl.group import exactly_one, repeatable, together
 from meshctl.namespaces.interface import configure
 from meshctl.namespaces.netns import Namespace, opened, path_of
 from meshctl.namespaces.process import signals_raised
@@ -45,20 +45,13 @@ endpoint_options = together(  # shared by attach and run
         type=WORD,
         help="Name of the endpoint, also used in DNS.  [default: derived from the endpoint's id]",
     ),
-    click.option(
-        "--alias",
-        "aliases",
-        type=WORD,
-        multiple=True,
-        help="Additional DNS name for the endpoint. Repeatable.",
-    ),
-    click.option(
+    repeatable("--alias", "aliases", type=WORD, text="Additional DNS name for the endpoint."),
+    repeatable(
         "--label",
         "labels",
         type=KEY_VALUE,
-        multiple=True,
         callback=_labels,
-        help="Set a label, by which services and policies select the endpoint. Repeatable.",
+        text="Set a label, by which services and policies select the endpoint.",
     ),
     click.option(
         "--ip",
@@ -74,24 +67,21 @@ endpoint_options = together(  # shared by attach and run
         help="Interface name inside the namespace. If the default is taken, "
         "the next free ethN is used.  [default: eth0]",
     ),
-    click.option(
+    repeatable(
         "-p",
         "--publish",
         "published",
         type=PUBLICATION,
-        multiple=True,
         metavar="[IP:]HOSTPORT:PORT[/PROTO]",
-        help="Forward a port or port range of this host to the endpoint. Repeatable.",
+        text="Forward a port or port range of this host to the endpoint.",
     ),
-    click.option(
+    repeatable(
         "--allow",
         type=WORD,
-        multiple=True,
         metavar="WHAT",
         # None omits the field from the request, because older daemons do not know it.
         callback=lambda _context, _option, given: given or None,
-        help="Allow traffic that is blocked by default: forwarding, "
-        "router-advertisements or dhcp-server. Repeatable.",
+        text="Allow traffic that is blocked by default: forwarding, router-advertisements or dhcp-server.",
     ),
 )
 namespace_options = together(
@@ -120,7 +110,7 @@ def attach(
     This creates an endpoint: an interface in the namespace, with addresses on the network. If the namespace
     is already attached, nothing changes and the existing endpoint is printed.
     """
-    _exactly_one("attach", netns=netns, pid=pid)
+    exactly_one("attach", "option", {"--netns": netns, "--pid": pid})
     with opened(path_of(netns, pid)) as namespace:
         made = attach_to(invocation.client, namespace, network, wanted)
     del made["plumb"]
@@ -141,7 +131,7 @@ def detach(
 
     This removes its endpoint. It is not an error if the namespace is already detached.
     """
-    _exactly_one("detach", netns=netns, pid=pid, endpoint=endpoint)
+    exactly_one("detach", "option", {"--netns": netns, "--pid": pid, "--endpoint": endpoint})
     client = invocation.client
     if endpoint is not None:
         found = _by_name(client, network, endpoint)
@@ -227,16 +217,6 @@ def remove_endpoint(client: Client, endpoint: str) -> bool:
         return bool(client.delete("endpoints", endpoint).get("removed", True))
     except NotFound:
         return False
-
-
-def _exactly_one(command: str, **given: object) -> None:
-    """Raise WrongUsage unless exactly one option was given."""
-    names = [f"--{name}" for name in given]
-    count = sum(value is not None for value in given.values())
-    if count == 0:
-        raise WrongUsage(f"missing option: {' or '.join(names)}", f"meshctl {command} --help")
-    if count > 1:
-        raise WrongUsage(f"{' and '.join(names)} are mutually exclusive", f"meshctl {command} --help")
 
 
 def _undo(client: Client, network: str, endpoint: str, error: BaseException) -> None:

@@ -1,4 +1,4 @@
-"""Commands that send one request and print the response: members, diff, metrics and version."""
+"""Commands that send one request and print the response: members, config, diff, metrics and version."""
 
 import re
 from typing import Any
@@ -9,7 +9,7 @@ from meshctl import __version__, terminal
 from meshctl.errors import EXIT_FAILED, Unreachable
 from meshctl.listing import Column, Listing, Record
 from meshctl.output import Invocation
-from meshctl.table import measure, pairs, table
+from meshctl.table import measure, pairs, printable, table
 
 NOTES = ("self", "degraded", "restarting", "draining")
 DRIFT = ("missing", "stale")  # the kinds of difference that make `meshctl diff` fail; "foreign" does not
@@ -54,6 +54,34 @@ def members(invocation: Invocation, all_: bool) -> list[Record]:
     A host that has left stays in the list for one minute.
     """
     return [each for each in invocation.client.get("members") if all_ or not each.get("gone")]
+
+
+def _waiting(setting: Record) -> str | None:
+    if setting.get("next") == setting.get("value"):
+        return None
+    return f"{printable(setting.get('next'))} after a {setting.get('change')}"
+
+
+SETTINGS = Listing(
+    Column("KEY", "key"),
+    Column("VALUE", "value", cut=True),
+    Column("FROM", lambda setting: "default" if setting.get("source") == "default" else "file"),
+    Column("WAITING", _waiting),
+    Column("CHANGE", "change", wide=True),
+    Column("FILE", lambda each: None if each.get("source") == "default" else each.get("source"), wide=True),
+    quiet="KEY",
+)
+
+
+@click.command()
+@SETTINGS.command
+def config(invocation: Invocation) -> list[Record]:
+    """Show the daemon's current settings, and whether each is a default or comes from a file.
+
+    The WAITING column shows values that were changed in the file but are not in effect yet. They need
+    `meshctl reload` or a restart. With -o wide, the CHANGE column shows which of the two each setting needs.
+    """
+    return invocation.client.records("settings")
 
 
 @click.command()

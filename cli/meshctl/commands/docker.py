@@ -11,7 +11,7 @@ import click
 from meshctl import batch
 from meshctl.client import Client
 from meshctl.errors import Failed, NotFound, WrongUsage
-from meshctl.group import Group
+from meshctl.group import Group, exactly_one
 from meshctl.params import NETWORK, WORD
 from meshctl.report import note, report
 from meshctl.table import printable
@@ -50,7 +50,7 @@ def create(
 
     --all leaves out the built-in networks and those that `docker network create` created.
     """
-    _check_selection("create", networks, every)
+    exactly_one("docker create", "argument", {"NETWORK": networks, "--all": every})
     if name is not None and len(networks) != 1:
         raise WrongUsage("--name needs exactly one NETWORK", "meshctl docker create --help")
     client = ctx.obj.client
@@ -78,7 +78,7 @@ def rm(ctx: click.Context, networks: tuple[str, ...], every: bool, host: str | N
     it, even a stopped one, because that container could then never start again. It is not an error if Docker
     lacks the network.
     """
-    _check_selection("rm", networks, every)
+    exactly_one("docker rm", "argument", {"NETWORK": networks, "--all": every})
     present = _docker_networks(host)
 
     def remove(name: str) -> dict[str, Any]:
@@ -122,12 +122,6 @@ def sync(ctx: click.Context, host: str | None) -> None:
         attempt("created", name, lambda name: _create(client.get("networks", name), host, None), name)
     ctx.obj.emit(done, lambda: [f"{verb} {name}" for verb, names in done.items() for name in names])
     ctx.exit(status)
-
-
-def _check_selection(command: str, networks: tuple[str, ...], every: bool) -> None:
-    if bool(networks) == every:
-        what = "NETWORK and --all are mutually exclusive" if every else "missing argument: NETWORK or --all"
-        raise WrongUsage(what, f"meshctl docker {command} --help")
 
 
 def _create(found: dict[str, Any], host: str | None, name: str | None) -> dict[str, Any]:

@@ -7,7 +7,7 @@ import click
 from meshctl import cutoff
 from meshctl.commands.lifecycle import handed_lines
 from meshctl.errors import Failed
-from meshctl.group import Group
+from meshctl.group import Group, repeatable
 from meshctl.listing import Column, Listing, Record
 from meshctl.output import Invocation
 from meshctl.params import MEMBER, WORD
@@ -102,13 +102,7 @@ def trust(invocation: Invocation, key: str) -> None:
 
 @click.command()
 @click.argument("host", type=MEMBER)
-@click.option(
-    "--without",
-    type=MEMBER,
-    metavar="HOST",
-    multiple=True,
-    help="Withhold the new key from this host too. Repeatable.",
-)
+@repeatable("--without", type=MEMBER, metavar="HOST", text="Withhold the new key from this host too.")
 @leave_out
 @click.pass_obj
 def expel(invocation: Invocation, host: str, without: tuple[str, ...], leave_out: bool) -> None:

@@ -5,7 +5,7 @@ from typing import Any
 import click
 
 from meshctl import batch
-from meshctl.group import Group
+from meshctl.group import Group, repeatable
 from meshctl.listing import LABELS, Column, Listing, Record
 from meshctl.output import Invocation
 from meshctl.params import CIDR, DRIVERS, IP, KEY_VALUE, NETWORK, ON_THE_LAN, WORD
@@ -33,7 +33,7 @@ VNI = click.IntRange(1, 2**24 - 1)
 MODES = "Mode for macvlan (bridge, private, vepa, passthru) or ipvlan (l2, l3, l3s)."
 OPTIONS = (
     "Set a driver option: allow, check-subnet, default-route, encrypted, isolate-ports, kubernetes, "
-    "routed or vip (see docs/networks.md). Repeatable."
+    "routed or vip (see docs/networks.md)."
 )
 ADD_SUBNET = "Add a subnet. On a dual-stack network, give it twice: for IPv4 and for IPv6."
 
@@ -66,7 +66,7 @@ def network() -> None:
     help="Assign addresses automatically only from this range. "
     "An endpoint can still request another with --ip.",
 )
-@click.option("--exclude", type=IP, multiple=True, help="Never assign this address. Repeatable.")
+@repeatable("--exclude", type=IP, text="Never assign this address.")
 @click.option("--ipv6", is_flag=True, help="Add an IPv6 subnet.")
 @click.option("--internal", is_flag=True, help="Give the network no route to the outside.")
 @click.option(
@@ -96,8 +96,8 @@ def network() -> None:
     help="Host interface for a macvlan or ipvlan network.  [default: that of the default route]",
 )
 @click.option("--mode", type=WORD, metavar="MODE", help=MODES)
-@click.option("--opt", "options", type=KEY_VALUE, multiple=True, help=OPTIONS)
-@click.option("--label", "labels", type=KEY_VALUE, multiple=True, help="Set a label. Repeatable.")
+@repeatable("--opt", "options", type=KEY_VALUE, text=OPTIONS)
+@repeatable("--label", "labels", type=KEY_VALUE, text="Set a label.")
 @click.pass_obj
 def create(invocation: Invocation, /, **wanted: Any) -> None:
     """Create the network NAME.

@@ -1,16 +1,15 @@
 """``meshctl service``: sends requests to the daemon, which validates them."""
 
-from http import HTTPStatus
 from typing import Any
 
 import click
 
 from meshctl import batch
-from meshctl.group import Group, together
+from meshctl.group import Group, repeatable, together
 from meshctl.listing import Column, Listing, Record
 from meshctl.output import Invocation
 from meshctl.params import NETWORK, WORD
-from meshctl.report import note, warn
+from meshctl.report import created, warn
 from meshctl.table import moment, pairs, table
 
 
@@ -43,20 +42,18 @@ settings = together(  # shared by create and update
         multiple=True,
         help="Use the endpoints that have this label as backends. Repeatable; all must match.",
     ),
-    click.option(
+    repeatable(
         "--port",
         "ports",
         metavar="PORT[:BACKEND_PORT][/udp]",
-        multiple=True,
-        help="A port of the service, and the backends' port if that differs. Repeatable.",
+        text="A port of the service, and the backends' port if that differs.",
     ),
-    click.option(
+    repeatable(
         "-p",
         "--publish",
         "published",
         metavar="HOST_PORT:PORT[/udp]",
-        multiple=True,
-        help="Open HOST_PORT on every host, and forward it to the service's PORT. Repeatable.",
+        text="Open HOST_PORT on every host, and forward it to the service's PORT.",
     ),
     click.option(
         "--check",
@@ -91,11 +88,8 @@ def create(invocation: Invocation, /, **wanted: Any) -> None:
     """
     if not wanted["ports"]:
         raise click.UsageError("a service needs at least one --port, such as --port 80:8000")
-    body = {**wanted, "check": wanted["check"] or ""}
-    status, found = invocation.client.post("services", body=body)
-    if status == HTTPStatus.OK:
-        note(f"service {found['name']} already exists with these settings")
-    _show(invocation, found)
+    response = invocation.client.post("services", body={**wanted, "check": wanted["check"] or ""})
+    _show(invocation, created(response, f"service {response[1]['name']} already exists with these settings"))
 
 
 @service.command("ls")

@@ -22,17 +22,9 @@ LIBRARY = "usr/local/lib"
 DOCKER_DOWN = "meshd-docker-down.socket"
 ON_DEMAND = (DOCKER_DOWN, "meshd-docker-names.socket", "meshd-docker-sync.socket", "meshd-runtimes.target")
 """The units that are never enabled, because other units start them."""
+TEMPLATES = ("meshd-docker-down@.service", "meshd-docker-names@.service", "meshd-docker-sync@.service")
 PLACES = {
-    **{
-        unit: f"{LIBRARY}/systemd/system/{unit}"
-        for unit in (
-            *systemd.UNITS,
-            *ON_DEMAND,
-            "meshd-docker-down@.service",
-            "meshd-docker-names@.service",
-            "meshd-docker-sync@.service",
-        )
-    },
+    **{unit: f"{LIBRARY}/systemd/system/{unit}" for unit in (*systemd.UNITS, *ON_DEMAND, *TEMPLATES)},
     "meshd.libpod.conf": f"{LIBRARY}/systemd/system/libpod-.scope.d/meshd.conf",
     "00-meshd.network": f"{LIBRARY}/systemd/network/00-meshd.network",
     "00-meshd.link": f"{LIBRARY}/systemd/network/00-meshd.link",

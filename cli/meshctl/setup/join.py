@@ -102,7 +102,7 @@ def init(invocation: Invocation, /, config_dir: Path, port: int | None, **own: s
     if code:
         document["operator_code"] = code
         lines += code_lines(code)
-    invocation.emit(document, lambda: [*_lines(config_dir, started, new=existing is None), *lines])
+    invocation.emit(document, lambda: [*_lines(document, started, new=existing is None), *lines])
 
 
 @click.command()
@@ -153,10 +153,9 @@ def join(
     with progress("waiting for another member"):
         seen = _wait_for_others(invocation.client, given, started, existing)
     lines = [f"joined: this host sees {', '.join(seen)}"] if seen else []
-    invocation.emit(
-        {**_described(config_dir, started), "members": seen},
-        lambda: [*_lines(config_dir, started or bool(existing and seen), new=existing is None), *lines],
-    )
+    document = {**_described(config_dir, started), "members": seen}
+    running = started or bool(existing and seen)
+    invocation.emit(document, lambda: [*_lines(document, running, new=existing is None), *lines])
 
 
 def seed(address: str, port: int | None) -> str:
@@ -252,26 +251,19 @@ def start(directory: Path) -> bool:
     return True
 
 
-def _start_command(directory: Path) -> str:
-    return shlex.join(["meshd", "--config", str(directory.absolute() / "meshd.toml")])
-
-
 def _described(directory: Path, started: bool) -> dict[str, Any]:
     """Return the JSON output shared by init and join. "start" is the command to run, or null if started."""
-    return {
-        "config": str(directory.absolute() / "meshd.toml"),
-        "keyring": str(directory.absolute() / "keyring"),
-        "started": started,
-        "start": None if started else _start_command(directory),
-    }
+    config, keyring = (str(directory.absolute() / name) for name in ("meshd.toml", "keyring"))
+    command = None if started else shlex.join(["meshd", "--config", config])
+    return {"config": config, "keyring": keyring, "started": started, "start": command}
 
 
-def _lines(directory: Path, started: bool, *, new: bool) -> list[str]:
+def _lines(described: dict[str, Any], running: bool, *, new: bool) -> list[str]:
     """Return the text output about the files and the daemon. ``new`` is true if this run wrote the files."""
-    lines = [f"wrote {directory.absolute() / 'meshd.toml'} and keyring"] if new else []
-    if started:
+    lines = [f"wrote {described['config']} and keyring"] if new else []
+    if running:
         return [*lines, "started meshd" if new else "meshd runs"]
-    return [*lines, "start the daemon:", f"  {_start_command(directory)}"]
+    return [*lines, "start the daemon:", f"  {described['start']}"]
 
 
 def _check_invited(client: Client, given: Token) -> None:

@@ -14,16 +14,7 @@ from meshctl.errors import CommandError, Failed, Unreachable, reason
 from meshctl.lab.cluster import here as lab_host
 from meshctl.output import Invocation, forget_command
 from meshctl.report import warn
-from meshctl.setup import systemd
-from meshctl.setup.install import (
-    ACCEPT_RA,
-    DOCKER_WANTS,
-    ON_DEMAND,
-    PLACES,
-    check_package,
-    root_option,
-    texts,
-)
+from meshctl.setup import install, systemd
 
 STATE = (
     "etc/meshd",
@@ -37,7 +28,7 @@ STATE = (
 
 
 @click.command()
-@root_option
+@install.root_option
 @click.option(
     "--purge",
     is_flag=True,
@@ -53,15 +44,15 @@ def uninstall(invocation: Invocation, root: Path, purge: bool, yes: bool) -> Non
     permanently, run `meshctl leave` first.
     """
     here = root == Path("/")
-    if purge or not any((root / place).exists() for place in PLACES.values()):
-        check_package(root, "apt remove meshd, or apt purge meshd")
+    if purge or not any((root / place).exists() for place in install.PLACES.values()):
+        install.check_package(root, "apt remove meshd, or apt purge meshd")
     if here and purge:
         _confirm_purge(invocation, yes)
     name = member(invocation.client) if here and purge else ""
     if here:
         _stop()
-    _remove(root, [DOCKER_WANTS])
-    removed = _remove(root, (*PLACES.values(), ACCEPT_RA))
+    _remove(root, [install.DOCKER_WANTS])
+    removed = _remove(root, (*install.PLACES.values(), install.ACCEPT_RA))
     if here and systemd.runs():
         systemd.call("systemctl", "daemon-reload", hint="the files are removed")
     if purge:
@@ -110,7 +101,9 @@ def member(client: Client) -> str:
 def _stop() -> None:
     """Stop this host's daemon and its sockets. Raises Failed."""
     if systemd.runs():
-        units = [unit for unit in (*systemd.UNITS, *ON_DEMAND) if Path("/", PLACES[unit]).exists()]
+        units = [
+            unit for unit in (*systemd.UNITS, *install.ON_DEMAND) if Path("/", install.PLACES[unit]).exists()
+        ]
         if units:
             systemd.call("systemctl", "disable", "--now", *units, hint="nothing was removed; run as root")
     elif (host := lab_host()) is not None:
@@ -151,7 +144,7 @@ def _purge(root: Path) -> list[Path]:
     """Remove the state, configuration, user and kernel objects. Return the removed paths. Raises Failed."""
     if root != Path("/"):
         return _remove(root, STATE)
-    command = ["/bin/sh", str(texts() / "forget")]
+    command = ["/bin/sh", str(install.texts() / "forget")]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     for line in done.stderr.splitlines():
         warn(line.removeprefix("meshd: warning: "))
