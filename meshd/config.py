@@ -237,10 +237,12 @@ def parse(text: str, source: str) -> Settings:
         _spell(said.get(table), name, words)
     try:
         settings = msgspec.convert(said, Settings)
+        _check_values(settings)
     except msgspec.ValidationError as error:
         hint = next((hint for form, hint in FORMS.items() if re.search(form, str(error))), "")
         raise ConfigError(_explain(source, str(error)), hint) from None
-    _check_values(settings, source)
+    except ConfigError as error:
+        raise ConfigError(f"{source}: {error.what}", error.hint) from None
     return settings
 
 
@@ -267,30 +269,20 @@ def _explain(source: str, message: str) -> str:
     if "unknown field" in what:
         field = what.rsplit("`", 2)[-2]
         key = f"{key}.{field}" if key else field
-        known = _known_keys(key)
-        return f"{source}: {key}: unknown key" + (f" (allowed here: {known})" if known else "")
+        table = msgspec.structs.asdict(Settings()).get(key.rpartition(".")[0], Settings())
+        return f"{source}: {key}: unknown key (allowed here: {', '.join(table.__struct_fields__)})"
     for json_word, toml_word in ((" | null", ""), ("`object`", "a table"), ("`array`", "an array")):
         what = what.replace(json_word, toml_word)
     allowed = f" (allowed: {', '.join(CHOICES[key])})" if key in CHOICES else ""
     return f"{source}: {key or 'file'}: {what[:1].lower()}{what[1:]}{allowed}"
 
 
-def _known_keys(key: str) -> str:
-    """List the keys allowed beside ``key``."""
-    table, _, _ = key.rpartition(".")
-    owner: type = Settings
-    for field in msgspec.structs.fields(Settings):
-        if field.name == table and isinstance(field.type, type):
-            owner = field.type
-    return ", ".join(field.name for field in msgspec.structs.fields(owner))
-
-
-def _check_values(settings: Settings, source: str) -> None:
+def _check_values(settings: Settings) -> None:
     """Validate the values that types cannot check: names, paths, ports, addresses and prefixes."""
     name = settings.host.name
     if name is not None and not re.fullmatch(HOST_NAME, name):
         raise ConfigError(
-            f"{source}: host.name: {name[:NAME_MAX_CHARS]!r} is not a host name",
+            f"host.name: {name[:NAME_MAX_CHARS]!r} is not a host name",
             f"1 to {NAME_MAX_CHARS} of A-Z, a-z, 0-9, '.' and '-', starting with a letter or digit",
         )
     plugin = settings.host.docker_plugin_socket
@@ -302,17 +294,16 @@ def _check_values(settings: Settings, source: str) -> None:
         ("gossip.keyring", settings.gossip.keyring),
     ):
         if not path.startswith("/") or "\0" in path:
-            raise ConfigError(f"{source}: {key}: {path!r} is not an absolute path")
+            raise ConfigError(f"{key}: {path!r} is not an absolute path")
     for key, path in (
         ("host.run_dir", f"{settings.host.run_dir}/api.sock"),
         ("host.docker_plugin_socket", plugin),
     ):
         if len(path.encode()) > SUN_PATH_BYTES:
             raise ConfigError(
-                f"{source}: {key}: {path} is too long: "
-                f"a socket path can be at most {SUN_PATH_BYTES} bytes long"
+                f"{key}: {path} is too long: a socket path can be at most {SUN_PATH_BYTES} bytes long"
             )
-    _check_addresses(settings.gossip, source)
+    _check_addresses(settings.gossip)
     ports: dict[int, str] = {}
     for key, port in (
         ("gossip.port", settings.gossip.port),
@@ -320,65 +311,63 @@ def _check_values(settings: Settings, source: str) -> None:
         ("wireguard.port", settings.wireguard.port),
     ):
         if (other := ports.setdefault(port, key)) != key:
-            what = f"{source}: {key}: {port} is also used by {other}; the two UDP ports must differ"
-            raise ConfigError(what)
+            raise ConfigError(f"{key}: {port} is also used by {other}; the two UDP ports must differ")
     for resolver in settings.dns.upstream:
-        _address(resolver, source, "dns.upstream")
+        _address(resolver, "dns.upstream")
     if settings.metrics.listen:
         try:
             listen = parse_seed(settings.metrics.listen, METRICS_PORT)
         except ValueError as error:
-            raise ConfigError(f"{source}: metrics.listen: {settings.metrics.listen!r} {error}") from None
-        _address(listen.host, source, "metrics.listen")
+            raise ConfigError(f"metrics.listen: {settings.metrics.listen!r} {error}") from None
+        _address(listen.host, "metrics.listen")
     for key, prefixes, version in (("pools.v4", settings.pools.v4, 4), ("pools.v6", settings.pools.v6, 6)):
         for prefix in prefixes:
             try:
                 network = ipaddress.ip_network(prefix)
             except ValueError as error:
-                raise ConfigError(f"{source}: {key}: {error}") from None
+                raise ConfigError(f"{key}: {error}") from None
             if network.version != version:
-                raise ConfigError(f"{source}: {key}: {prefix} is not an IPv{version} prefix")
+                raise ConfigError(f"{key}: {prefix} is not an IPv{version} prefix")
             if network.prefixlen > (smallest := BRIDGE_PREFIX_V4 if version == 4 else ULA_PREFIX):
                 raise ConfigError(
-                    f"{source}: {key}: {prefix} has no room for any network: the smallest needs a /{smallest}"
+                    f"{key}: {prefix} has no room for any network: the smallest needs a /{smallest}"
                 )
             for unusable, what in UNUSABLE:
                 if unusable.version == version and unusable.overlaps(network):
-                    raise ConfigError(f"{source}: {key}: {prefix} cannot be used: {unusable} is {what}")
+                    raise ConfigError(f"{key}: {prefix} cannot be used: {unusable} is {what}")
 
 
-def _check_addresses(gossip: GossipSettings, source: str) -> None:
+def _check_addresses(gossip: GossipSettings) -> None:
     """Validate the bind, advertise and seed addresses, and check that their families are compatible."""
     bind = gossip.bind
     bound = None  # the IP version of ``bind``; None if it is unset or names an interface
     if bind is not None and not is_interface(bind):
         hint = "see `ip address` for this host's addresses, or leave it unset"
-        bound = _host_address(bind, source, "gossip.bind", hint).version
+        bound = _host_address(bind, "gossip.bind", hint).version
     if (advertise := gossip.advertise) is not None:
         hint = (
             "set it to the address at which the other hosts reach this host, "
             "or leave it unset to use the address of gossip.bind"
         )
-        told = _host_address(advertise, source, "gossip.advertise", hint).version
+        told = _host_address(advertise, "gossip.advertise", hint).version
         if bound not in (None, told):
             raise ConfigError(
-                f"{source}: gossip.advertise: {advertise} is an IPv{told} address, and gossip.bind is not",
-                hint,
+                f"gossip.advertise: {advertise} is an IPv{told} address, and gossip.bind is not", hint
             )
         bound = told
     for text in gossip.seeds:
         try:
             seed = parse_seed(text, GOSSIP_PORT)
         except ValueError as error:
-            raise ConfigError(f"{source}: gossip.seeds: {text!r} {error}") from None
+            raise ConfigError(f"gossip.seeds: {text!r} {error}") from None
         if seed.family:
             hint = "give the address of a cluster member as `meshctl members` shows it"
-            _host_address(seed.host, source, "gossip.seeds", hint)
+            _host_address(seed.host, "gossip.seeds", hint)
     family = seeds_family(gossip.seeds)
     if bound is not None and family not in (0, bound):
         key = "gossip.bind" if gossip.advertise is None else "gossip.advertise"
         raise ConfigError(
-            f"{source}: gossip.seeds: all are IPv{family} addresses, and {key} is not: "
+            f"gossip.seeds: all are IPv{family} addresses, and {key} is not: "
             "they must be in the same address family",
             f"set {key} to this host's IPv{family} address, or leave it unset",
         )
@@ -415,24 +404,20 @@ def seeds_family(seeds: tuple[str, ...]) -> int:
     return families.pop() if len(families) == 1 else 0
 
 
-def _host_address(
-    text: str, source: str, key: str, hint: str
-) -> ipaddress.IPv4Address | ipaddress.IPv6Address:
+def _host_address(text: str, key: str, hint: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address:
     """Parse an address at which other hosts can reach a host. Raises ConfigError."""
-    ip = _address(text, source, key)
+    ip = _address(text, key)
     if ip.is_unspecified or ip.is_multicast:
-        raise ConfigError(f"{source}: {key}: {ip} is not a usable host address", hint)
+        raise ConfigError(f"{key}: {ip} is not a usable host address", hint)
     if ip.version == 6 and ip.is_link_local:
-        raise ConfigError(f"{source}: {key}: {ip} is link-local: it is ambiguous without an interface", hint)
+        raise ConfigError(f"{key}: {ip} is link-local: it is ambiguous without an interface", hint)
     if ip.version == 6 and ip.ipv4_mapped:  # an IPv4-mapped address would be mistaken for IPv6
-        raise ConfigError(
-            f"{source}: {key}: {text!r} is an IPv4 address in IPv6 notation: write {ip.ipv4_mapped}"
-        )
+        raise ConfigError(f"{key}: {text!r} is an IPv4 address in IPv6 notation: write {ip.ipv4_mapped}")
     return ip
 
 
-def _address(text: str, source: str, key: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address:
+def _address(text: str, key: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address:
     try:
         return ipaddress.ip_address(text)
     except ValueError:
-        raise ConfigError(f"{source}: {key}: {text!r} is not an IPv4 or IPv6 address") from None
+        raise ConfigError(f"{key}: {text!r} is not an IPv4 or IPv6 address") from None

@@ -8,6 +8,7 @@ import sys
 import time
 
 import structlog
+from structlog.typing import EventDict, Processor, ProcessorReturnValue, WrappedLogger
 
 from meshd import journald
 from meshd.config import LogSettings
@@ -25,7 +26,7 @@ class _Output:
 
     def __init__(self) -> None:
         self.level = logging.INFO
-        self.render: structlog.typing.Processor = structlog.processors.JSONRenderer()
+        self.render: Processor = structlog.processors.JSONRenderer()
         self.journal: socket.socket | None = None
         self._said: dict[str, float] = {}  # when each line marked ``seldom`` was last written
 
@@ -44,17 +45,13 @@ class _Output:
         else:
             self.render = structlog.processors.JSONRenderer()
 
-    def drop(
-        self, logger: structlog.typing.WrappedLogger, method: str, line: structlog.typing.EventDict
-    ) -> structlog.typing.EventDict:
+    def drop(self, logger: WrappedLogger, method: str, line: EventDict) -> EventDict:
         """Drop lines below the configured level."""
         if _LEVELS.get(method.upper(), logging.CRITICAL) < self.level:
             raise structlog.DropEvent
         return line
 
-    def hold_back(
-        self, logger: structlog.typing.WrappedLogger, method: str, line: structlog.typing.EventDict
-    ) -> structlog.typing.EventDict:
+    def hold_back(self, logger: WrappedLogger, method: str, line: EventDict) -> EventDict:
         """Write a line marked ``seldom=True`` at most once per SELDOM_S.
 
         Such lines come from operations that are retried every few seconds and keep failing in the same way.
@@ -67,9 +64,7 @@ class _Output:
             self._said[text] = now
         return line
 
-    def write(
-        self, logger: structlog.typing.WrappedLogger, method: str, line: structlog.typing.EventDict
-    ) -> structlog.typing.ProcessorReturnValue:
+    def write(self, logger: WrappedLogger, method: str, line: EventDict) -> ProcessorReturnValue:
         """Render a line in the configured format."""
         return self.render(logger, method, line)
 
@@ -87,7 +82,7 @@ class _Output:
     debug = info = warning = error = exception = critical = msg
 
 
-def _visible(line: structlog.typing.EventDict) -> structlog.typing.EventDict:
+def _visible(line: EventDict) -> EventDict:
     """Escape unprintable characters, so that names from clients and peers cannot control a terminal.
 
     Tracebacks keep their line breaks.

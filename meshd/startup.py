@@ -98,7 +98,13 @@ def load(settings: Settings, stack: contextlib.ExitStack) -> Host:
         journal.restored = restored
     stack.callback(journal.close)
     store = replay(entries, who.secret)
-    _check_not_forgotten(store, who.host, state_dir)
+    forgotten = store.get(Kind.FORGOTTEN, who.host)
+    if forgotten is not None and isinstance(forgotten.body, Forgotten):
+        raise Expelled(
+            f"{leave.told(forgotten.body)}; nothing was started",
+            f"to rejoin as a new host: move {state_dir} away, then start meshd; "
+            "if the cluster's key has changed since: meshctl join TOKEN",
+        )
     facts = ownaddress.own_facts(store, who.host)
     if facts is not None and facts.operator:
         return Host(who, ring, journal, store, facts.operator, facts.former_operators)
@@ -235,17 +241,6 @@ def report_state(cluster: Cluster, host: Host) -> None:
     if who.cloned:
         cluster.alarms.report(
             CLONED_IMAGE("the state on this disk came from another machine: this host has a new identity")
-        )
-
-
-def _check_not_forgotten(store: Store, me: HostId, state_dir: Path) -> None:
-    """Raise Expelled if the stored state says that this host was forgotten."""
-    item = store.get(Kind.FORGOTTEN, me)
-    if item is not None and isinstance(item.body, Forgotten):
-        raise Expelled(
-            f"{leave.told(item.body)}; nothing was started",
-            f"to rejoin as a new host: move {state_dir} away, then start meshd; "
-            "if the cluster's key has changed since: meshctl join TOKEN",
         )
 
 

@@ -115,7 +115,7 @@ def status(cluster: Cluster) -> StatusShape:
             round(cluster.lag.last_s * 1000, 3), round(cluster.lag.worst_s(cluster.now()) * 1000, 3)
         ),
         offload=_offload(cluster),
-        encryption=cluster.reconciler.tunnel_by(),
+        encryption=cluster.reconciler.tunnels.by,
         services=len(cluster.part(ServiceTable)),
     )
 

@@ -215,7 +215,7 @@ async def forget(cluster: Cluster, bridge_id: bytes) -> None:
     await cluster.commit([], [Key(Kind.LOCAL_BRIDGE, bridge_id)])
 
 
-def port_state(cluster: Cluster, found_: BridgeState, port: BridgePort) -> tuple[str, float | None]:
+def port_state(found_: BridgeState, port: BridgePort) -> tuple[str, float | None]:
     """Return a port's state and, if it is unconfirmed, the seconds until it is rolled back."""
     if port.name not in found_.card.ports:
         return "missing", None

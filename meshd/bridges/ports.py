@@ -100,10 +100,8 @@ async def add(cluster: Cluster, request: PortRequest) -> AddedPort:
         if any(port.name == card.name for port in bridge.ports):
             return AddedPort(await found(cluster, bridge_id), (), new=False)
         if len(bridge.ports) >= PORTS_MAX:
-            what = (
-                f"bridge {bridge.name} already has the maximum of {PORTS_MAX} interfaces; nothing was changed"
-            )
-            raise Conflict(what, "remove one, or use another bridge")
+            what = f"bridge {bridge.name} already has the maximum of {PORTS_MAX} interfaces"
+            raise Conflict(f"{what}; nothing was changed", "remove one, or use another bridge")
         device = await look(cluster, bridge.name)
         await _check_may_join(cluster, card, device)
         owner = await _managed(card, device)
@@ -148,8 +146,7 @@ async def _check_may_join(cluster: Cluster, card: Nic, device: Nic) -> None:
     above = [] if card.missing else await in_kernel_thread(sharing, card.index)
     rules.check_port(card, device.name, [*map(str, above)])
     if device.missing:
-        what = f"bridge {device.name} is being recreated; nothing was changed"
-        raise Unavailable(what, "try again")
+        raise Unavailable(f"bridge {device.name} is being recreated; nothing was changed", "try again")
 
 
 async def _named(cluster: Cluster, name: str, interface: str, *, adding: bool) -> tuple[bytes, Bridge]:

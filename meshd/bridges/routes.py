@@ -10,13 +10,13 @@ BRIDGE = Query("bridge", "The bridge that the interface is a port of.", required
 
 async def _list_bridges(call: Call) -> list[BridgeShape]:
     """List this host's LAN bridges."""
-    return [views.bridge(call.cluster, found) for found in await bridges.every(call.cluster)]
+    return [views.bridge(found) for found in await bridges.every(call.cluster)]
 
 
 async def _create_bridge(call: Call, body: bridges.BridgeRequest) -> Made[BridgeShape]:
     """Create a LAN bridge on this host."""
     found, new = await bridges.create(call.cluster, body)
-    return Made(views.bridge(call.cluster, found), new)
+    return Made(views.bridge(found), new)
 
 
 async def _remove_bridge(call: Call) -> RemovedShape:
@@ -30,12 +30,12 @@ async def _add_bridge_port(call: Call, body: bridgeports.PortRequest) -> Made[Br
 
     The change is rolled back unless it is confirmed in time."""
     added = await bridgeports.add(call.cluster, body)
-    return Made(views.port_added(call.cluster, added), added.new)
+    return Made(views.port_added(added), added.new)
 
 
 async def _confirm_bridge_port(call: Call, body: EmptyShape = NOTHING) -> BridgeShape:
     """Confirm the port that was added last."""
-    return views.bridge(call.cluster, await bridgeports.confirm(call.cluster))
+    return views.bridge(await bridgeports.confirm(call.cluster))
 
 
 async def _remove_bridge_port(call: Call) -> RemovedShape:

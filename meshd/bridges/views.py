@@ -6,7 +6,6 @@ from meshd.bridges import bridges
 from meshd.bridges.bridges import BridgeState
 from meshd.bridges.ports import AddedPort
 from meshd.model import text_id, text_mac
-from meshd.runtime.cluster import Cluster
 
 
 class BridgePortShape(msgspec.Struct, frozen=True):
@@ -44,7 +43,7 @@ class BridgePortAdded(BridgeShape, frozen=True):
     warnings: list[str] = []
 
 
-def bridge(cluster: Cluster, found: BridgeState) -> BridgeShape:
+def bridge(found: BridgeState) -> BridgeShape:
     """Describe a LAN bridge."""
     card = found.card
     return BridgeShape(
@@ -53,16 +52,13 @@ def bridge(cluster: Cluster, found: BridgeState) -> BridgeShape:
         state="missing" if card.missing else "up" if card.up else "down",
         mac=text_mac(card.mac or found.bridge.mac),
         mtu=card.mtu,
-        ports=[
-            BridgePortShape(port.name, *bridges.port_state(cluster, found, port))
-            for port in found.bridge.ports
-        ],
+        ports=[BridgePortShape(port.name, *bridges.port_state(found, port)) for port in found.bridge.ports],
         others=list(found.others),
         created=found.bridge.created_ms / 1000,
     )
 
 
-def port_added(cluster: Cluster, added: AddedPort) -> BridgePortAdded:
+def port_added(added: AddedPort) -> BridgePortAdded:
     """Describe a bridge to which a port was just added."""
-    shown = msgspec.structs.asdict(bridge(cluster, added.found))
+    shown = msgspec.structs.asdict(bridge(added.found))
     return BridgePortAdded(**shown, warnings=list(added.warnings))

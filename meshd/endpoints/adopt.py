@@ -172,15 +172,10 @@ async def _release_ended(cluster: Cluster) -> None:
     for id_, at in cluster.attachments.items():
         ends[id_] = at.host_if, at.parent_index if at.boot_id == cluster.boot_id else 0
     ended = await cluster.reconciler.in_kernel_thread(cluster.kernel.ended, dict(ends.values()))
-    running = _starts(cluster)
+    running = {each.id[:ID_START] for each in cluster.part(Adoption).waiting.values()}
     await release(
         cluster, [id_ for id_, (end, _) in ends.items() if end in ended and id_[:ID_START] not in running]
     )
-
-
-def _starts(cluster: Cluster) -> set[bytes]:
-    """Return the id prefixes of the endpoints that await adoption."""
-    return {each.id[:ID_START] for each in cluster.part(Adoption).waiting.values()}
 
 
 def _candidates(cluster: Cluster) -> Iterator[tuple[str, Item]]:

@@ -142,41 +142,25 @@ def _device(network: Item) -> str:
 
 async def _create(cluster: Cluster, network: Item) -> None:
     """Allocate an address for the host and write its endpoint. The reconciler creates the device."""
-    id_ = fresh_endpoint_id(cluster)
-    to = Recipient(cluster, network, Layout.of(network), id_)
+    to = Recipient(cluster, network, Layout.of(network), fresh_endpoint_id(cluster))
     if networks.facts(network).driver not in LAN_DRIVERS:
-        allotted = await per_family.allot(to)
-        await _write(cluster, network, id_, allotted, names.veth(id_))
+        await _write(to, await per_family.allot(to))
         return
     async with lan.place(cluster, network, None) as where:
-        allotted = await lan.claim(to, (), where.parent)
-        await _write(cluster, network, id_, allotted, names.shim(network.id), where.parent)
+        await _write(to, await lan.claim(to, (), where.parent), where.parent)
 
 
-async def _write(
-    cluster: Cluster,
-    network: Item,
-    id_: EndpointId,
-    allotted: Allotted,
-    host_if: str,
-    parent: Parent | None = None,
-) -> None:
+async def _write(to: Recipient, allotted: Allotted, parent: Parent | None = None) -> None:
+    cluster, network, id_ = to.cluster, to.network, to.endpoint
     name, now, mac = _device(network), cluster.wall_ms(), names.endpoint_mac(id_)
     host = own_name(cluster)
     endpoint = Endpoint(
         network.id, cluster.me, host, allotted.index, allotted.ips, mac, ifname=name, created_ms=now
     )
+    attachment = Attachment(cluster.boot_id, HOST_NETNS, "", name, host_if=names.veth(id_), peer_if=name)
     if parent is not None:
         endpoint = inherited.applied(endpoint, networks.facts(network), parent)
-    attachment = Attachment(
-        cluster.boot_id,
-        HOST_NETNS,
-        "",
-        ifname=name,
-        host_if=host_if,
-        peer_if=name,
-        parent=parent.name if parent else "",
-    )
+        attachment = msgspec.structs.replace(attachment, host_if=name, parent=parent.name)
     item = first_item(cluster, id_, endpoint, local=False)
     try:
         await cluster.commit([item, Item(Kind.ATTACHMENT, id_, item.version, attachment)])

@@ -65,11 +65,8 @@ async def place(cluster: Cluster, network: Item, wanted_mac: bytes | None) -> As
     """
     facts = networks.facts(network)
     if wanted_mac is not None and shares_parents_mac(facts):
-        what = (
-            f"mac: endpoints of {article(facts.driver)} network in mode {mode_of(facts)} use their parent's "
-            "MAC address"
-        )
-        raise BadRequest(what, "omit --mac")
+        what = f"mac: endpoints of {article(facts.driver)} network in mode {mode_of(facts)}"
+        raise BadRequest(f"{what} use their parent's MAC address", "omit --mac")
     async with cluster.locks.lan:
         parent = await _parent(cluster, network)
         cluster.locks.parents[parent.name] += 1

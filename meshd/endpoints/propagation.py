@@ -63,11 +63,13 @@ class Propagation:
         On a bridge network no other host is involved. Raises Conflict for another host's endpoint, and
         KernelError.
         """
-        if endpoint not in self._cluster.attachments:
-            where = self._cluster.host_name(self._cluster.endpoints[endpoint].host)
+        cluster = self._cluster
+        if endpoint not in cluster.attachments:
+            where = cluster.host_name(cluster.endpoints[endpoint].host)
             raise Conflict(f"endpoint {text_id(endpoint)} is on host {where}", "ask there")
-        item = self._cluster.store.get(Kind.ENDPOINT, endpoint)
-        silent = self._hosts(endpoint) if item is not None else set()
+        item = cluster.store.get(Kind.ENDPOINT, endpoint)
+        users = cluster.endpoints.users(cluster.endpoints[endpoint].network) if item is not None else ()
+        silent = {host for host in cluster.alive() if host in users and host != cluster.me}
         wait = _Wait(RowsTold(endpoint, item.seq if item is not None else 0), silent, trio.Event())
         self._waits.append(wait)
         try:
@@ -81,11 +83,6 @@ class Propagation:
         finally:
             self._waits.remove(wait)
         return sorted(silent)
-
-    def _hosts(self, endpoint: EndpointId) -> set[HostId]:
-        cluster = self._cluster
-        network = cluster.endpoints[endpoint].network
-        return set(cluster.alive()) & cluster.endpoints.users(network).keys() - {cluster.me}
 
     async def _ask(self, item: Item | None, hosts: set[HostId]) -> None:
         """Ask each host to acknowledge the endpoint. Sending 1,000 without a pause would block for 40 ms."""

@@ -227,8 +227,10 @@ def reserved(cluster: Cluster, wanted: Sequence[Publication], endpoint: Endpoint
     """Reserve ports for an endpoint that is being created. Raises InUse naming the holder of a port."""
     coming = cluster.locks.publishing
     for one in wanted:
-        if (service := _service_at(cluster, one)) is not None:
-            raise Conflict(f"published: {service}", "choose another host port, or unpublish that service")
+        for (protocol, port), name in cluster.served.ports.items():
+            if protocol == one.protocol and one.first <= port < one.first + one.count:
+                what = f"port {port}/{PROTOCOL_NAMES[protocol]} is published on all hosts by service {name}"
+                raise Conflict(f"published: {what}", "choose another host port, or unpublish that service")
         for id_, other in cluster.published.clashing(one):
             raise InUse(_has(one, other, f"endpoint {cluster.endpoints[id_].name}"), OTHER_PORT, [id_])
         for id_, other in coming.clashing(one):
@@ -240,14 +242,6 @@ def reserved(cluster: Cluster, wanted: Sequence[Publication], endpoint: Endpoint
     finally:
         for one in wanted:
             coming.remove(endpoint, one)
-
-
-def _service_at(cluster: Cluster, one: Publication) -> str | None:
-    """Return a conflict message if a load-balanced service already publishes one of these host ports."""
-    for (protocol, port), name in cluster.served.ports.items():
-        if protocol == one.protocol and one.first <= port < one.first + one.count:
-            return f"port {port}/{PROTOCOL_NAMES[protocol]} is published on all hosts by service {name}"
-    return None
 
 
 def _has(one: Publication, other: Publication, holder: str) -> str:

@@ -9,14 +9,8 @@ import msgspec
 import trio
 
 from meshd.dns.server import Resolver
-from meshd.endpoints.interface import (
-    PlumbShape,
-    default_routes,
-    gateways_of,
-    link_local_address,
-    name_server,
-    routes_inside,
-)
+from meshd.endpoints import interface
+from meshd.endpoints.interface import PlumbShape
 from meshd.endpoints.request import Attached
 from meshd.errors import NotFound
 from meshd.model import (
@@ -170,20 +164,20 @@ class EndpointView:
         return [f"{text_ip(ip)}/{layout.length_of(ip)}" for ip in endpoint.ips]
 
     def _plumb(self, found: Attached) -> PlumbShape:
-        body = networks.facts(found.network)
+        body, endpoint = networks.facts(found.network), found.endpoint
         return PlumbShape(
             link=found.attachment.peer_if,
             ifname=found.attachment.ifname,
-            mac=text_mac(found.endpoint.mac),
+            mac=text_mac(endpoint.mac),
             mtu=networks.mtu(self._cluster, found.network),
-            addresses=self._ips(found.endpoint),
-            routes=[*routes_inside(body, found.endpoint), *default_routes(body, found.endpoint)],
-            ipv6=any(len(ip) > 4 for ip in found.endpoint.ips),
+            addresses=self._ips(endpoint),
+            routes=[*interface.routes_inside(body, endpoint), *interface.default_routes(body, endpoint)],
+            ipv6=any(len(ip) > 4 for ip in endpoint.ips),
             existing=not found.created,
             warnings=list(found.warnings),
             ways=list(self._ways(found)),
-            name_server=name_server(body, found.endpoint),
-            link_local=link_local_address(body, found.endpoint),
+            name_server=interface.name_server(body, endpoint),
+            link_local=interface.link_local_address(body, endpoint),
         )
 
     def _ways(self, found: Attached) -> Iterator[Way]:
@@ -195,7 +189,7 @@ class EndpointView:
         for endpoint in endpoints:
             if (network := self._cluster.networks.get(endpoint.network)) is not None:
                 shared = sum(other.network == endpoint.network for other in endpoints) > 1
-                gateways = gateways_of(network, endpoint)
+                gateways = interface.gateways_of(network, endpoint)
                 yield from ways(
                     network, endpoint, gateways, self._cluster.part(Resolver).redirected, shared=shared
                 )

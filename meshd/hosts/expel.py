@@ -94,12 +94,8 @@ def draft(cluster: Cluster, host: str, without: Sequence[str] = ()) -> Draft:
             "the cluster is too large to leave hosts out; nothing was changed", "expel them one by one"
         )
     listed = staying(cluster, member.id, others)
-    accounted = {
-        member.id,
-        *cluster.forgotten,
-        *cluster.store.shut_out,
-        *(bytes.fromhex(each.id) for each in listed),
-    }
+    accounted = {member.id, *cluster.forgotten, *cluster.store.shut_out}
+    accounted.update(bytes.fromhex(each.id) for each in listed)
     left_out = sorted(map(cluster.host_name, cluster.members.keys() - accounted))
     return Draft(
         member.facts.name, text_id(member.id), number, text.hex(), cluster.operator.hex(), packed.hex(),

@@ -5,7 +5,7 @@ from collections.abc import Mapping
 import trio
 
 from meshd.alarms import Alarm, AlarmKind
-from meshd.errors import KernelError, MeshdError
+from meshd.errors import KernelError
 from meshd.hosts.address_checks import unanswered
 from meshd.hosts.mtuwatch import MISMATCH, MtuWatch
 from meshd.networks import encryption
@@ -77,13 +77,10 @@ def check_disk(cluster: Cluster) -> None:
         cluster.alarms.clear(DISK)
 
 
-def shut(failures: Mapping[Op, MeshdError]) -> Alarm | None:
+def shut(failures: Mapping[Op, KernelError]) -> Alarm | None:
     """Return an alarm if meshd could not add its accept rules to another firewall's forward chain."""
     found = [(op, error) for op, error in failures.items() if isinstance(op, PutForwardAccepts)]
     for op, error in found[:1]:
         more = f" (meshctl diff has {len(found) - 1} more)" if len(found) > 1 else ""
-        problem, remedy = (
-            (error.problem, error.remedy) if isinstance(error, KernelError) else (error.what, "")
-        )
-        return SHUT(f"{op.named[1]} are missing{more}: {problem}", remedy=remedy)
+        return SHUT(f"{op.named[1]} are missing{more}: {error.problem}", remedy=error.remedy)
     return None

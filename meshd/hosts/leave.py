@@ -242,7 +242,8 @@ def transferred(tables: Tables, giver: HostId) -> list[Handed]:
 
     Covers the blocks that no host has taken over yet, and those that this host has taken over.
     """
-    due = transfers(tables.grants, _networks(tables), giver, lambda key: _successor(tables, key))
+    book, forgotten = tables.grants, tables.forgotten
+    due = transfers(book, _networks(tables), giver, lambda key: successor_of_forgotten(book, key, forgotten))
     return _show(tables, map(_grant, due)) + _taken_over(tables, giver)
 
 
@@ -331,10 +332,6 @@ async def _lacking(cluster: Cluster, hosts: Iterable[HostId], grants: Sequence[b
         if silent:
             return {*silent}
     return set()
-
-
-def _successor(tables: Tables, key: bytes) -> HostId | None:
-    return successor_of_forgotten(tables.grants, key, tables.forgotten)
 
 
 def _taken_over(tables: Tables, host: HostId) -> list[Handed]:

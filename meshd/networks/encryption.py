@@ -20,12 +20,8 @@ async def check(cluster: Cluster, network: Network) -> None:
     if is_encrypted(network) and not await cluster.reconciler.in_kernel_thread(
         cluster.wireguard.kind, names.tunnel(cluster.me)
     ):
-        host = cluster.host_name(cluster.me)
-        what = (
-            f"host {host} cannot join encrypted network {network.name}: it has no WireGuard; nothing was "
-            "changed"
-        )
-        raise Unavailable(what, REMEDY)
+        what = f"host {cluster.host_name(cluster.me)} cannot join encrypted network {network.name}"
+        raise Unavailable(f"{what}: it has no WireGuard; nothing was changed", REMEDY)
 
 
 BARRIER_LOST = AlarmKind("encryption-barrier", check="encryption", fatal=True)
@@ -34,7 +30,7 @@ TUNNEL_DOWN = AlarmKind("tunnel-down")
 
 def trouble(cluster: Cluster, network: Network) -> KernelError | None:
     """Return the tunnel error that keeps a network's packets from leaving this host, if any."""
-    return cluster.reconciler.tunnel_trouble() if is_encrypted(network) else None
+    return cluster.reconciler.tunnels.trouble if is_encrypted(network) else None
 
 
 def in_use(cluster: Cluster) -> bool:
@@ -47,7 +43,7 @@ def missing_barriers(cluster: Cluster) -> list[Alarm]:
     """Return an alarm for each missing barrier: the routing and firewall rules that stop cleartext leaks."""
     reconciler = cluster.reconciler
     faults: dict[str, tuple[str, str]] = {}
-    if fault := reconciler.tunnel_barrier_fault():
+    if fault := reconciler.tunnels.barrier_fault:
         faults["routing"] = fault, "ip -6 rule"
     for op, error in reconciler.failures().items():
         if isinstance(op, SetFirewall) and in_use(cluster):
@@ -71,16 +67,13 @@ def health(cluster: Cluster) -> list[Alarm]:
 
 def _outages(cluster: Cluster) -> list[Alarm]:
     """Return an alarm if encrypted networks reach no other host, or do not reach some hosts."""
-    error = cluster.reconciler.tunnel_trouble()
+    error = cluster.reconciler.tunnels.trouble
     if error is not None:
         return [TUNNEL_DOWN(f"encrypted networks reach no other host: {error.what}", error.hint)]
-    silent = cluster.reconciler.tunnel_unanswered()
+    silent = cluster.reconciler.tunnels.unanswered
     alive = cluster.alive() if cluster.settings.gossip.advertise else ()
-    found = [
-        cluster.host_name(id_)
-        for id_ in alive
-        if id_ in cluster.hosts and cluster.hosts[id_].tunnel in silent
-    ]
+    hosts = cluster.hosts
+    found = [cluster.host_name(id_) for id_ in alive if id_ in hosts and hosts[id_].tunnel in silent]
     if not found:
         return []
     what = (

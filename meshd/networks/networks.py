@@ -154,11 +154,10 @@ def check_takes_endpoints(cluster: Cluster, facts: Network) -> None:
         raise Unavailable("this host is draining and takes no new endpoints", "meshctl undrain")
 
 
-def check_gives_addresses(cluster: Cluster) -> None:
-    """Raise Unavailable if this host has stopped allocating addresses."""
+def check_gives_addresses(cluster: Cluster, refusal: str = "no address can be allocated") -> None:
+    """Raise Unavailable, beginning with ``refusal``, if this host has stopped allocating addresses."""
     if cluster.allocation_stopped:
-        what = f"no address can be allocated: {cluster.allocation_stopped}"
-        raise Unavailable(what, "see meshctl status for details")
+        raise Unavailable(f"{refusal}: {cluster.allocation_stopped}", "see meshctl status for details")
 
 
 def is_local(item: Item) -> bool:
@@ -210,14 +209,11 @@ async def planned(
 
     Raises BadRequest, Conflict, Unavailable.
     """
-    if cluster.allocation_stopped and not builtin:
-        what = f"no network can be created: {cluster.allocation_stopped}"
-        raise Unavailable(what, "see meshctl status for details")
-    vnis = (
-        await vxlans.taken(cluster, encrypted=OPTION in request.options)
-        if request.driver == "overlay"
-        else {}
-    )
+    if not builtin:
+        check_gives_addresses(cluster, "no network can be created")
+    vnis: dict[int, str] = {}
+    if request.driver == "overlay":
+        vnis = await vxlans.taken(cluster, encrypted=OPTION in request.options)
     if request.driver in LAN_DRIVERS:
         kernel = cluster.reconciler.in_kernel_thread
         if not await kernel(cluster.kernel.lan.supports, request.driver):

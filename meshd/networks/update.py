@@ -138,9 +138,7 @@ async def add(
     if opener == cluster.me:
         await _open(cluster, item, prefixes, gateways, alone=alone)
     else:
-        await cluster.part(GrantRequests).subnet(
-            opener, item.id, [str(prefix) for prefix in prefixes], gateways
-        )
+        await cluster.part(GrantRequests).subnet(opener, item.id, [*map(str, prefixes)], gateways)
 
 
 def reachable_opener(cluster: Cluster, item: Item) -> HostId:
@@ -203,9 +201,7 @@ async def _open(
             raise peer_waits.not_taken_over(cluster, f"no subnet can be added: {what}")
         if not alone:
             await peer_waits.check_fresh(cluster)
-        if cluster.allocation_stopped and not alone:
-            what = f"no subnet can be added: {cluster.allocation_stopped}"
-            raise Unavailable(what, "see meshctl status for details")
+            networks.check_gives_addresses(cluster, "no subnet can be added")
         item = networks.known(cluster, _stored(cluster, item))
         opens = _planned(cluster, item, prefixes, gateways)
         last = cluster.grants.last_root(item.id)
@@ -236,11 +232,7 @@ async def add_for(cluster: Cluster, ask: SubnetAsk) -> Item:
         raise Unavailable("the network is not known here, or was removed")
     prefixes = parse_subnets(ask.subnets, "add-subnet")
     for grant in cluster.grants.opened(ask.network):
-        if _is(grant, prefixes, ask):
+        same = [subnet.cidr for subnet in grant.opens] == [str(prefix) for prefix in prefixes]
+        if same and {*ask.gateways} <= {subnet.gateway for subnet in grant.opens}:
             return grant_item(grant)
     return await _open(cluster, item, prefixes, ask.gateways, asked=True)
-
-
-def _is(grant: Grant, prefixes: list[Prefix], ask: SubnetAsk) -> bool:
-    same = [subnet.cidr for subnet in grant.opens] == [str(prefix) for prefix in prefixes]
-    return same and {*ask.gateways} <= {subnet.gateway for subnet in grant.opens}

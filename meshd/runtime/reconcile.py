@@ -80,7 +80,7 @@ class Reconciler:
         *,
         deletions_allowed: Callable[[], bool],
         report: Callable[[object], None],
-        tunnels: Tunnels | None = None,
+        tunnels: Tunnels,
         loop: Loop | None = None,
         used: Callable[[], float] = time.thread_time,
     ) -> None:
@@ -98,7 +98,7 @@ class Reconciler:
         self._view = view
         self._deletions_allowed = deletions_allowed
         self._report = report
-        self._tunnels = tunnels
+        self.tunnels = tunnels
         self._used = used
         self._cost = 0.0  # CPU seconds of the last comparison
         self._loop = loop or Loop()
@@ -320,25 +320,8 @@ class Reconciler:
         """Return how many objects are ``missing`` and ``stale``, as far as known without a dump."""
         return self._counts
 
-    def tunnel_trouble(self) -> KernelError | None:
-        """Return the error that keeps the tunnel of encrypted networks from being set up, if any."""
-        return None if self._tunnels is None else self._tunnels.trouble
-
-    def tunnel_barrier_fault(self) -> str:
-        """Return why the routes that confine encrypted traffic to the tunnel are not effective, or ""."""
-        return "" if self._tunnels is None else self._tunnels.barrier_fault
-
-    def tunnel_by(self) -> str:
-        """Return the WireGuard implementation: "kernel", "wireguard-go", or "" without encrypted networks."""
-        return "" if self._tunnels is None else self._tunnels.by
-
-    def tunnel_unanswered(self) -> frozenset[bytes]:
-        """If this host is behind NAT, return the WireGuard keys of the peers that do not answer it."""
-        return frozenset() if self._tunnels is None else self._tunnels.unanswered
-
     def _tunnel(self) -> Tunnel | None:
-        coming = {each.endpoint.network for each in self._coming.values()}
-        return None if self._tunnels is None else self._tunnels.wanted(coming)
+        return self.tunnels.wanted({each.endpoint.network for each in self._coming.values()})
 
     async def _listen(self) -> None:
         """Repair a changed FDB or neighbour entry at once, and schedule a comparison for other events."""
@@ -521,7 +504,7 @@ class Reconciler:
 
         An op rejected while a device was being created or deleted usually succeeds a moment later.
         """
-        if not self._failed and self.tunnel_trouble() is None and not self._rulesets.failed():
+        if not self._failed and self.tunnels.trouble is None and not self._rulesets.failed():
             self._refused_wait = REFUSED_AGAIN_S
         elif self._compare_at == math.inf:
             self._ask_compare(trio.current_time() + self._refused_wait)
@@ -541,13 +524,10 @@ class Reconciler:
         Returns the tunnel objects that were repaired after another program changed them. Runs in the kernel
         thread.
         """
-        if self._tunnels is None:
-            self._carry_out(ops, peers)
-            return []
-        mended = self._tunnels.ensure(want, deletions=deletions, look=look)
+        mended = self.tunnels.ensure(want, deletions=deletions, look=look)
         self._carry_out(ops, peers)
         if not self._cache.failed:
-            self._tunnels.drop(want, deletions=deletions)
+            self.tunnels.drop(want, deletions=deletions)
         return mended
 
     def _carry_out(self, ops: Sequence[Op], peers: Mapping[str, PeerSpec] | None = None) -> None:
@@ -581,8 +561,8 @@ class Reconciler:
         found = self._findings(view, by_mac)
         if by_mac and any(map(_about_fdb, found.values())):
             found = self._findings(view, set())
-        if self._tunnels is not None and tunnel_wanted is not None:
-            found["missing"] += self._tunnels.findings(tunnel_wanted)
+        if tunnel_wanted is not None:
+            found["missing"] += self.tunnels.findings(tunnel_wanted)
         return found
 
     def _findings(self, view: View, by_mac: Set[str]) -> dict[str, list[Finding]]:

@@ -143,12 +143,9 @@ class Streams:
             return
         self._answered[peer] += 1
         try:
-            await self._run_sync(conversation, self._session(conversation), message)
+            await self._run_sync(conversation, self._node.sync_session(peer, self._gossip.now), message)
         finally:
             self._answered[peer] -= 1
-
-    def _session(self, conversation: "Conversation") -> SyncSession:
-        return self._node.sync_session(conversation.peer, self._gossip.now)
 
     async def _run_sync(
         self, conversation: "Conversation", session: SyncSession, first: Message | None = None
@@ -183,7 +180,7 @@ class Streams:
                 # Register the sync only after connecting. While it is registered, this host may reject the
                 # peer's sync as a duplicate, and that must not happen if only the peer is able to connect.
                 self._opened.add(peer)
-                session = self._session(conversation)
+                session = self._node.sync_session(conversation.peer, self._gossip.now)
                 await conversation.send(session.open())
                 await self._run_sync(conversation, session)
                 ok = True

@@ -162,10 +162,7 @@ class Tables(ABC):
         """
         item = item or self.store.get(Kind.HOST, host)
         out = host != self.me and (host in self.forgotten or host in self.store.shut_out)
-        facts = None if out or item is None else item.body
-        self._derive_host(host, facts if isinstance(facts, HostFacts) else None)
-
-    def _derive_host(self, host: HostId, facts: HostFacts | None) -> None:
+        facts = item.body if not out and item is not None and isinstance(item.body, HostFacts) else None
         before = self.hosts.get(host)
         if host == self.me and facts is not None:
             facts = msgspec.structs.replace(facts, vtep=self._own_vtep)

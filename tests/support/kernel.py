@@ -136,6 +136,21 @@ class FakeKernel:
         self.links.pop(name, None)
 
 
+class NoTunnels:
+    """Stands in for Tunnels on a host without encrypted networks."""
+
+    trouble, by, unanswered, barrier_fault = None, "", frozenset(), ""
+
+    def wanted(self, coming):
+        return None
+
+    def ensure(self, want, *, deletions, look=False):
+        return []
+
+    def drop(self, want, *, deletions):
+        pass
+
+
 class FakeReconciler:
     def __init__(self, cluster):
         self.cluster = cluster
@@ -145,8 +160,7 @@ class FakeReconciler:
         self.settles = 0
         self.being_made = set()
         self.lost = {}
-        self.trouble_of_tunnel, self.silent_in_tunnel = None, frozenset()
-        self.trouble, self.barrier_fault = None, ""
+        self.trouble, self.tunnels = None, NoTunnels()
 
     def changed(self, network_id=None, endpoint_id=None):
         self.told.append((network_id, endpoint_id))
@@ -154,18 +168,6 @@ class FakeReconciler:
     async def settled(self):
         self.settles += 1
         await trio.lowlevel.checkpoint()
-
-    def tunnel_trouble(self):
-        return self.trouble_of_tunnel
-
-    def tunnel_barrier_fault(self):
-        return self.barrier_fault
-
-    def tunnel_by(self):
-        return ""
-
-    def tunnel_unanswered(self):
-        return self.silent_in_tunnel
 
     async def in_kernel_thread(self, function, *args):
         await trio.lowlevel.checkpoint()

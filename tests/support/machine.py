@@ -19,6 +19,7 @@ from meshd.storage.bootcopy import replay
 from meshd.storage.journal import Journal
 from tests.fake_kernel import FakeKernel, refused
 from tests.support.cluster import build_cluster
+from tests.support.kernel import NoTunnels
 from tests.support.reports import reporting
 from tests.support.world import attach
 
@@ -105,6 +106,7 @@ class Machine(FakeKernel):
                 events,
                 cluster.view,
                 deletions_allowed=lambda: cluster.node.in_sync(cluster.now()),
+                tunnels=NoTunnels(),
                 report=reporting(),
             )
 

@@ -12,6 +12,7 @@ from meshd.plan.objects import ForwardChain, NeighKey
 from meshd.runtime.reconcile import Reconciler
 from tests.fake_kernel import FakeKernel
 from tests.plan_world import BLUE, A, blue_on_two_hosts, id_of, ip4
+from tests.support.kernel import NoTunnels
 from tests.support.reports import reporting
 
 ROW = NeighKey("mo11111111", ip4("10.1.0.66"))
@@ -37,6 +38,7 @@ class Rig:
             self.world.view,
             deletions_allowed=lambda: self.allowed,
             used=lambda: self.used,
+            tunnels=NoTunnels(),
             report=reporting(
                 KernelRepaired=lambda done: self.repairs.append(list(done)),
                 KernelFight=lambda objects: self.fights.append(set(objects)),

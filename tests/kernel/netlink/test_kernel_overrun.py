@@ -14,6 +14,7 @@ from meshd.plan.objects import Link
 from meshd.runtime.reconcile import DUMP_AGAIN_S, Reconciler
 from tests.kernel.layout import make_pair
 from tests.plan_world import BLUE, MARK, blue_on_two_hosts, id_of
+from tests.support.kernel import NoTunnels
 from tests.support.reports import reporting
 
 pytestmark = pytest.mark.usefixtures("inline_threads")
@@ -75,7 +76,12 @@ def test_bursts_that_overrun_the_buffer_cost_one_dump_a_second_and_nothing_stays
         with Watch(namespace._echoes, receive_bytes=1 << 16) as watch:
             events = Tee(watch)
             reconciler = Reconciler(
-                counting, events, world.view, deletions_allowed=lambda: True, report=reporting()
+                counting,
+                events,
+                world.view,
+                deletions_allowed=lambda: True,
+                tunnels=NoTunnels(),
+                report=reporting(),
             )
             await reconciler.start()
             assert reconciler.failures() == {}

@@ -14,6 +14,7 @@ from meshd.plan.objects import Link
 from meshd.runtime.reconcile import Reconciler
 from tests.kernel.layout import make_pair
 from tests.plan_world import BLUE, MARK, blue_on_two_hosts, id_of
+from tests.support.kernel import NoTunnels
 from tests.support.reports import reporting
 
 pytestmark = pytest.mark.usefixtures("inline_threads")
@@ -79,6 +80,7 @@ class Running:
                 events,
                 self.world.view,
                 deletions_allowed=lambda: True,
+                tunnels=NoTunnels(),
                 report=reporting(
                     KernelRepaired=lambda done: self.repaired.extend(dict.fromkeys(op.named for op in done))
                 ),

@@ -14,7 +14,7 @@ from meshd.api.status import status as status_of
 from meshd.bridges import views as bridge_views
 from meshd.bridges.bridges import BridgeState
 from meshd.bridges.ports import AddedPort
-from meshd.endpoints import views
+from meshd.endpoints import interface, views
 from meshd.endpoints.request import AttachRequest, Netns
 from meshd.hosts import views as host_views
 from meshd.model import Bridge, Endpoint, Network, Rank, Subnet
@@ -58,10 +58,9 @@ def test_a_kernel_with_too_much_in_it_is_not_in_sync_either():
 
 
 def test_a_bridge_whose_device_is_gone_is_shown_with_the_mac_that_it_will_have_again():
-    (host,) = World().hosts
     record, mac = Bridge("br0", bytes((2, 0, 0, 0, 0, 7)), 1500), bytes((2, 0, 0, 0, 0, 8))
     gone, there = (
-        bridge_views.bridge(host, BridgeState(b"b" * 16, record, card, ()))
+        bridge_views.bridge(BridgeState(b"b" * 16, record, card, ()))
         for card in (Nic("br0", missing=True), Nic("br0", mac=mac, up=True))
     )
     assert (gone.state, gone.mac, gone.created) == ("missing", "02:00:00:00:00:07", 1.5)
@@ -96,7 +95,7 @@ def test_status_counts_each_thing_in_its_own_field():
     for host, rank in zip(others, (Rank.FAILED, Rank.FAILED, Rank.LEFT), strict=False):
         ranked(one, host, rank)
     one.reconciler.found |= {"missing": ["a"], "stale": ["b", "c"]}
-    one.reconciler.tunnel_by, one.ready = lambda: "kernel", False
+    one.reconciler.tunnels.by, one.ready = "kernel", False
     one.alarms.report(AlarmKind("disk")("full"))
     one.endpoints[b"e" * 16] = Endpoint(b"n" * 16, others[0].me, "db", 2, (), bytes(6), "eth0")
     for lag_s in (0.25, 0.0015):
@@ -248,8 +247,8 @@ def test_routes_and_name_server_of_an_endpoint_with_both_families(driver, option
         Network("blue", driver, subnets, options=options),
         Endpoint(b"", b"", "web", 2, ips, bytes(6), "eth0"),
     )
-    found = [(route.dst, route.via) for route in views.routes_inside(*of) + views.default_routes(*of)]
-    assert (found, views.name_server(*of)) == ([("10.2.0.0/24", None), *routes], server)
+    found = [(route.dst, route.via) for route in interface.routes_inside(*of) + interface.default_routes(*of)]
+    assert (found, interface.name_server(*of)) == ([("10.2.0.0/24", None), *routes], server)
 
 
 async def test_a_namespace_is_one_of_this_boot_unless_another_is_named():
@@ -293,7 +292,7 @@ async def test_a_long_list_is_in_order_and_without_what_goes_in_the_loops_turns(
 
 def test_a_new_port_is_answered_with_its_bridge_and_warnings():
     found = BridgeState(b"b" * 16, Bridge("br0", bytes(6)), Nic("br0", mtu=9000), ("tap0",))
-    assert shown(bridge_views.port_added(World().hosts[0], AddedPort(found, ("mind",)))) == {
+    assert shown(bridge_views.port_added(AddedPort(found, ("mind",)))) == {
         "name": "br0", "id": "62" * 16, "state": "down", "mac": "00:00:00:00:00:00", "mtu": 9000, "ports": [],
         "others": ["tap0"], "created": 0, "warnings": ["mind"],
     }  # fmt: skip

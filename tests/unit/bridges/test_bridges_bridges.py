@@ -227,7 +227,7 @@ async def test_a_port_of_another_program_and_a_recorded_one_that_is_missing_keep
     with pytest.raises(Conflict, match="has ports: eth0;"):
         await bridges.remove(site.cluster, "br0")
     (found,) = await bridges.every(site.cluster)
-    assert bridges.port_state(site.cluster, found, found.bridge.ports[0]) == ("missing", None)
+    assert bridges.port_state(found, found.bridge.ports[0]) == ("missing", None)
 
 
 async def test_each_step_of_a_port_is_an_event_and_a_warning_unless_it_settles_something(

@@ -39,11 +39,11 @@ class Killed(Exception):
 async def test_what_is_confirmed_in_time_stays(site, autojump_clock):
     added = await site.add()
     assert (site.ports, site.master()) == ([("eth0", True)], "br0")
-    assert bridges.port_state(site.cluster, added.found, added.found.bridge.ports[0]) == ("unconfirmed", 60.0)
+    assert bridges.port_state(added.found, added.found.bridge.ports[0]) == ("unconfirmed", 60.0)
     assert site.cluster.alarms["bridge-unconfirmed"].startswith("eth0 will be removed from bridge br0 unless")
     await trio.sleep(59)
     found = await ports.confirm(site.cluster)
-    assert bridges.port_state(site.cluster, found, found.bridge.ports[0]) == ("up", None)
+    assert bridges.port_state(found, found.bridge.ports[0]) == ("up", None)
     await trio.sleep(1000)
     assert (site.ports, site.master(), site.reverted(), site.cluster.alarms) == (
         [("eth0", False)],
@@ -524,7 +524,7 @@ async def test_at_the_deadline_it_is_too_late_and_a_stop_tries_for_five_seconds(
         await ports.confirm(site.cluster)
     await ports.stop(site.cluster)
     assert trio.current_time() == 6
-    assert bridges.port_state(site.cluster, found, found.bridge.ports[0]) == ("unconfirmed", 0)
+    assert bridges.port_state(found, found.bridge.ports[0]) == ("unconfirmed", 0)
 
 
 async def test_a_deadline_that_passes_in_a_suspension_is_noticed_within_ten_seconds(

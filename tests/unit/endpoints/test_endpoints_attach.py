@@ -655,7 +655,7 @@ async def test_a_mac_is_one_networks_and_never_its_gateways():
 async def test_an_encrypted_network_takes_no_endpoint_without_a_working_tunnel():
     (host,) = World().hosts
     await made(host, options={"encrypted": "yes"})
-    host.reconciler.trouble_of_tunnel = KernelError("the tunnel's port is taken")
+    host.reconciler.tunnels.trouble = KernelError("the tunnel's port is taken")
     with pytest.raises(KernelError, match="the tunnel's port is taken"):
         await attach(host, ask())
     host.wireguard.kind = lambda name: ""

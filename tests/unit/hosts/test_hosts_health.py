@@ -95,7 +95,7 @@ async def test_health_has_a_line_from_each_source():
     host.gossip.trouble = lambda: "nothing can be sent"
     host.node.paths[other.me], host.forwarding = Path(other.me, 1400, 1500), Forwarding(v4=False, v6=False)
     host.part(MtuWatch).look(host)
-    host.reconciler.trouble_of_tunnel = KernelError("no tunnel")
+    host.reconciler.tunnels.trouble = KernelError("no tunnel")
     host.members[other.me].unanswered_since, host.node.seen_at[other.me] = 1, bytes((203, 0, 113, 7))
     starts = [
         "the disk is full",

@@ -35,14 +35,14 @@ async def test_a_host_without_wireguard_takes_no_encrypted_network(pair):
 def test_status_says_what_keeps_encrypted_networks_from_other_hosts(pair):
     one, other = pair
     assert texts_of(encryption.health(one)) == []
-    one.reconciler.trouble_of_tunnel = KernelError("the tunnel is down", "put it up")
+    one.reconciler.tunnels.trouble = KernelError("the tunnel is down", "put it up")
     assert texts_of(encryption.health(one)) == [
         "encrypted networks reach no other host: the tunnel is down; put it up"
     ]
-    assert encryption.trouble(one, RED) is one.reconciler.trouble_of_tunnel
-    one.reconciler.trouble_of_tunnel = None
+    assert encryption.trouble(one, RED) is one.reconciler.tunnels.trouble
+    one.reconciler.tunnels.trouble = None
     one.hosts[other.me] = msgspec.structs.replace(one.hosts[other.me], tunnel=b"k" * 32)
-    one.reconciler.silent_in_tunnel = frozenset({b"k" * 32})
+    one.reconciler.tunnels.unanswered = frozenset({b"k" * 32})
     one.settings = Settings(gossip=GossipSettings(advertise="203.0.113.7"))
     (line,) = texts_of(encryption.health(one))
     assert line.startswith("encrypted networks do not reach host2: two hosts behind NAT")
@@ -59,7 +59,7 @@ async def test_a_host_without_wireguard_makes_no_encrypted_network(pair):
 
 def test_trouble_of_the_tunnel_is_none_of_a_network_in_clear(pair):
     one, _ = pair
-    one.reconciler.trouble_of_tunnel = KernelError("the tunnel is down")
+    one.reconciler.tunnels.trouble = KernelError("the tunnel is down")
     assert encryption.trouble(one, Network("blue", "overlay", ())) is None
     assert texts_of(encryption.health(one)) == ["encrypted networks reach no other host: the tunnel is down"]
 
@@ -68,7 +68,7 @@ def test_nat_is_blamed_only_behind_nat_and_for_hosts_that_are_alive_and_known():
     one, two, three = World(3).hosts
     one.hosts[two.me] = msgspec.structs.replace(one.hosts[two.me], tunnel=b"k" * 32)
     del one.hosts[three.me]
-    one.reconciler.silent_in_tunnel = frozenset({b"k" * 32})
+    one.reconciler.tunnels.unanswered = frozenset({b"k" * 32})
     assert texts_of(encryption.health(one)) == []
     one.settings = Settings(gossip=GossipSettings(advertise="203.0.113.7"))
     one.world.down.add(two.me)
@@ -86,13 +86,13 @@ def test_status_and_doctor_name_each_missing_barrier_and_warn_when_both_are_lost
     monkeypatch.setattr(encryption, "in_use", lambda cluster: True)
     (line,) = texts_of(encryption.health(one))
     assert "firewall barrier against clear text (the other barrier still holds): nft refused" in line
-    one.reconciler.barrier_fault = "routing table 52 sends the tunnel's packets to eth0"
+    one.reconciler.tunnels.barrier_fault = "routing table 52 sends the tunnel's packets to eth0"
     assert ["may leave this host unencrypted" in line for line in texts_of(encryption.health(one))] == [
         True,
         True,
     ]
     assert checks() == [("fail", "ip -6 rule"), ("fail", "nft list ruleset")]
-    one.reconciler.refused, one.reconciler.barrier_fault = {}, ""
+    one.reconciler.refused, one.reconciler.tunnels.barrier_fault = {}, ""
     assert checks() == [("ok", "")]
     one.reconciler.trouble = KernelError("nft is not installed")
     assert texts_of(encryption.health(one)) == [

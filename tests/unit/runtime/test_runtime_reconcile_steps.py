@@ -233,7 +233,7 @@ async def test_the_tunnel_is_there_before_what_needs_it_and_goes_after_that(rig,
     steps.watch("devices", rig.kernel, "apply")
     steps.watch("no tunnel", rig.wireguard, "remove")
     async with Coming(rig, network=RED, ip="10.2.0.3").begin():
-        assert (steps.take(), rig.reconciler.tunnel_by()) == (["tunnel", "devices"], "kernel")
+        assert (steps.take(), rig.tunnels.by) == (["tunnel", "devices"], "kernel")
     assert steps == ["devices", "no tunnel"]
     async with Coming(rig, network=RED, ip="10.2.0.3").begin():
         rig.kernel.apply = raising(refused(5))
@@ -244,18 +244,14 @@ async def test_a_tunnel_that_was_refused_or_changed_is_shown_and_put_right(rig, 
     assert (await rig.reconciler.diff())["missing"] == []
     rig.encrypted, rig.wireguard.refuses = True, KernelError("no")
     await rig.change()
-    assert rig.reconciler.tunnel_trouble() is rig.wireguard.refuses
+    assert rig.tunnels.trouble is rig.wireguard.refuses
     rig.wireguard.refuses = None
     await trio.sleep(1)
-    assert rig.reconciler.tunnel_trouble() is None
+    assert rig.tunnels.trouble is None
     rig.wireguard.seen = replace(rig.wireguard.seen, routes=frozenset(ROUTES) - {UNREACHABLE})
     (missing,) = (await rig.reconciler.diff())["missing"]
     await trio.sleep(30)
     assert rig.told == [[("route", missing.what)]]
-    rig.tunnels.unanswered = {b"key"}
-    assert rig.reconciler.tunnel_unanswered() == {b"key"}
-    without = Rig().reconciler
-    assert (without.tunnel_by(), without.tunnel_unanswered()) == ("", set())
 
 
 async def test_the_kernels_thread_gets_a_copy_of_all_endpoints_unless_single_ones_changed(
@@ -379,7 +375,7 @@ async def test_each_of_several_endpoints_that_come_gets_its_link_and_its_tunnel(
     one, other = Coming(rig), Coming(rig, "other", RED, "10.2.0.3")
     async with one.begin(), other.begin():
         assert {names.veth(one.id), names.veth(other.id)} <= rig.kernel.state.links.keys()
-        assert (rig.reconciler.failures(), rig.reconciler.tunnel_by()) == ({}, "kernel")
+        assert (rig.reconciler.failures(), rig.tunnels.by) == ({}, "kernel")
     assert rig.right()
 
 

@@ -20,6 +20,7 @@ from meshd.runtime.reconcile import Reconciler
 from meshd.runtime.watchdog import WATCHDOG_FEED_SHARE, WATCHDOG_PATIENCE, Loop, Watchdog, period_of
 from tests.fake_kernel import FakeKernel
 from tests.plan_world import blue_on_two_hosts
+from tests.support.kernel import NoTunnels
 from tests.support.reports import reporting
 
 PERIOD_S = 30.0
@@ -164,6 +165,7 @@ async def test_the_netlink_loop_goes_round_unless_a_kernel_call_does_not_return(
         lambda: blue_on_two_hosts().view(),
         deletions_allowed=lambda: True,
         loop=loop,
+        tunnels=NoTunnels(),
         report=reporting(),
     )
     await reconciler.start()
