@@ -1,0 +1,67 @@
+"""The systemctl commands that `meshctl status` prints are executed on booted hosts."""
+
+import json
+from collections.abc import Iterator
+
+import pytest
+from booted import BootedHost, BootedLan, wait_for
+from bootedmesh import NETWORK, UNIT_S, VERSION, Container, ask, build, form, knows, state_of, wait_ready
+
+from meshd.config import Settings
+from meshd.hosts.duplicate_id import reset_instructions
+
+pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
+
+
+@pytest.fixture(scope="module")
+def lan(tmp_path_factory: pytest.TempPathFactory) -> Iterator[BootedLan]:
+    made = BootedLan(2)
+    try:
+        form(made, build(VERSION, tmp_path_factory.mktemp("deb")))
+        yield made
+    finally:
+        made.remove()
+
+
+def traffic_flows(first: BootedHost, second: BootedHost) -> None:
+    wait_for("the network", lambda: knows(second, NETWORK), UNIT_S)
+    web = Container(first, "web", "sleep", "1000")
+    try:
+        second.sh(f"meshctl run {NETWORK} -- ping -c 1 -w 20 {web.address}")
+    finally:
+        web.end()
+
+
+def status(host: BootedHost) -> str:
+    return host.sh("meshctl status", check=False)
+
+
+def test_the_restart_applies_a_setting_that_a_reload_cannot(lan: BootedLan) -> None:
+    first, second = lan.hosts
+    second.sh("printf '[metrics]\\nlisten = \"127.0.0.1:9947\"\\n' >>/etc/meshd/meshd.toml")
+    second.sh("meshctl reload", check=False)
+    (line,) = [line for line in status(second).splitlines() if "need a restart" in line]
+    second.sh(line.rpartition("run: ")[2])
+    wait_ready(second)
+    assert "need a restart" not in status(second)
+    assert ":9947" in second.sh("ss -ltn")
+    traffic_flows(first, second)
+
+
+def test_a_forgotten_host_rejoins_with_a_new_identity(lan: BootedLan) -> None:
+    """The alarms about a copied disk and about a forgotten or expelled host print these commands."""
+    first, second = lan.hosts
+    before = ask(second, "status")
+    second.sh("systemctl kill --signal=SIGSTOP meshd")
+    wait_for("host2 to fail", lambda: state_of(first, second.name) == "failed", 60)
+    first.sh(f"meshctl forget {second.name} --fenced")
+    second.sh("systemctl kill --signal=SIGCONT meshd")
+    wait_for("host2 to learn it", lambda: "was forgotten" in second.sh("journalctl -u meshd"), 60)
+    token = json.loads(first.sh("meshctl -o json token"))["token"]
+    second.sh(f"{reset_instructions(Settings())}; meshctl join {token}")
+    wait_ready(second)
+    after = ask(second, "status")
+    assert isinstance(before, dict)
+    assert isinstance(after, dict)
+    assert after["host"]["id"] != before["host"]["id"]
+    traffic_flows(first, second)
