@@ -30,7 +30,7 @@ from meshd.plan.view import View
 from meshd.state.addresses.layout import Prefix
 from meshd.state.networks import routed, vips
 from meshd.state.networks.allowed import allowed
-from meshd.state.networks.encrypted import is_encrypted
+from meshd.state.networks.encrypted import is_encrypted, overlay_overhead
 from meshd.state.networks.kubernetes import is_kubernetes
 from meshd.state.networks.lan import is_routed, mode_of, shares_parents_mac
 
@@ -165,7 +165,7 @@ def network_mtu(view: View, network: Network) -> int:
     me = view.hosts.get(view.me)
     if network.mtu or network.driver != "overlay" or me is None or not me.underlay_mtu:
         return network.mtu or config.MTU_DEFAULT
-    return me.underlay_mtu - (config.VXLAN_OVERHEAD_V4 if len(me.vtep) == 4 else config.VXLAN_OVERHEAD_V6)
+    return me.underlay_mtu - overlay_overhead(me.underlay_mtu, me.vtep, encrypted=False)
 
 
 def network_part(view: View, network_id: NetworkId, members: Members) -> Part:

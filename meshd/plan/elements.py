@@ -26,7 +26,7 @@ FIELD_BYTES = 4
 """The fields of a concatenation are aligned to this size, because nf_tables has 32-bit registers."""
 
 PROTOCOLS = {"tcp": 6, "udp": 17, "sctp": 132}
-_PROTOCOL_NAMES = {number: name for name, number in PROTOCOLS.items()}
+PROTOCOL_NAMES = {number: name for name, number in PROTOCOLS.items()}
 
 
 class Element(NamedTuple):
@@ -74,7 +74,7 @@ FIELDS: dict[str, Field] = {
     "mark": Field(4, lambda value: f"{int.from_bytes(value, sys.byteorder):#010x}"),
     "classid": Field(4, _classid),
     "ct zone": Field(2, lambda value: str(int.from_bytes(value, sys.byteorder))),
-    "inet_proto": Field(1, lambda value: _PROTOCOL_NAMES.get(value[0], str(value[0]))),
+    "inet_proto": Field(1, lambda value: PROTOCOL_NAMES.get(value[0], str(value[0]))),
     "inet_service": Field(2, lambda value: str(int.from_bytes(value, "big"))),
     "@th,96,24": Field(3, lambda value: f"0x{value.hex()}"),  # the VNI of a VXLAN packet
     "@th,64,128": Field(16, lambda value: f"0x{value.hex()}"),  # the target of neighbour discovery

@@ -15,7 +15,7 @@ import msgspec
 from meshd.config import ARRAY_MAX, PUBLISHED_PORTS_MAX
 from meshd.errors import BadRequest
 from meshd.model import EndpointId
-from meshd.plan.elements import PROTOCOLS
+from meshd.plan.elements import PROTOCOL_NAMES, PROTOCOLS
 
 PUBLISHED_RANGE_MAX = 1024  # the most ports per range in a record; version 0.1.0 ignores longer ranges
 
@@ -24,7 +24,6 @@ Owner = TypeVar("Owner")
 _PORTS = r"(\d{1,5})(?:-(\d{1,5}))?"
 _SYNTAX = re.compile(rf"(?:(\[[0-9a-fA-F:.]+\]|[0-9.]+):)?{_PORTS}:{_PORTS}(?:/([A-Za-z]+))?", re.ASCII)
 _HINT = "[IP:]HOSTPORT:PORT[/tcp|udp|sctp], e.g. 8080:80 or 192.0.2.1:8000-8009:80-89/udp"
-_NAMES = {number: name for name, number in PROTOCOLS.items()}
 
 
 class Publication(msgspec.Struct, frozen=True):
@@ -63,7 +62,7 @@ class Publication(msgspec.Struct, frozen=True):
             where = f"[{ip}]:" if ip.version == 6 else f"{ip}:"
         else:
             where = {0: "", 4: "0.0.0.0:", 6: "[::]:"}[self.family]
-        return f"{where}{self._range(self.first)}:{self._range(self.inner)}/{_NAMES[self.protocol]}"
+        return f"{where}{self._range(self.first)}:{self._range(self.inner)}/{PROTOCOL_NAMES[self.protocol]}"
 
     def _range(self, first: int) -> str:
         return str(first) if self.count == 1 else f"{first}-{first + self.count - 1}"

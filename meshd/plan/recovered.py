@@ -35,7 +35,7 @@ from meshd.plan.objects import CONTAINER_DEVICE_KINDS, Kernel, Link, PeerDevice
 from meshd.state.addresses.layout import Layout, Prefix
 from meshd.state.addresses.singles import number
 from meshd.state.networks import allowed, encrypted, kubernetes, routed, vips
-from meshd.state.networks.subnets import AddressSettings, lay_out
+from meshd.state.networks.subnets import lay_out
 
 RUNTIME = "unknown"
 """The owner of a recovered endpoint, since the runtime that created it is no longer known."""
@@ -231,7 +231,7 @@ def _network(kernel: Kernel, id_: NetworkId, bare: Network) -> Network:
     if vxlan is not None and vxlan.vxlan is not None:
         for_all = vxlan.port is not None and vxlan.port.bcast_flood
         network = replace(network, driver="overlay", vni=vxlan.vxlan.vni, broadcast=for_all)
-    return lay_out(id_, network, prefixes, AddressSettings(gateways=gateways or _unused(kernel, prefixes)))
+    return lay_out(id_, network, prefixes, gateways or _unused(kernel, prefixes))
 
 
 def _prefixes(kernel: Kernel, devices: tuple[str, ...]) -> Iterator[Prefix]:

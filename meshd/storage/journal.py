@@ -9,8 +9,6 @@ import os
 from collections.abc import Iterable
 from pathlib import Path
 
-import structlog
-
 from meshd.errors import StateError
 from meshd.model import Item
 from meshd.storage.bootcopy import BootCopy
@@ -27,8 +25,6 @@ from meshd.storage.journalfiles import (
     read_journal,
     read_snapshot,
 )
-
-log = structlog.get_logger()
 
 # Disk space set aside so that deletions can be recorded on a full disk: 8,000 of them, at 130 bytes each.
 RESERVE_BYTES = 1024 * 1024

@@ -1,5 +1,7 @@
 """Compares a device with its desired state, and decides whether to adjust or recreate it."""
 
+from collections.abc import Iterable
+
 import msgspec
 
 from meshd.model import text_ip, text_mac
@@ -41,7 +43,7 @@ def why_remake(want: Link, have: Link) -> str:
     told = _told(want, have, [field for field in differing(want, have) if field in fixed])
     if told or want.vxlan is None or have.vxlan is None:
         return told
-    fixed = [field for field in ("vni", "port") if getattr(want.vxlan, field) != getattr(have.vxlan, field)]
+    fixed = ["vni", "port"]
     if len(want.vxlan.local) != len(have.vxlan.local):
         fixed.append("local")
     return _told(want.vxlan, have.vxlan, fixed)
@@ -52,17 +54,14 @@ def is_not(found: str, desired: str) -> str:
     return f"is {found}, should be {desired}"
 
 
-def _told(want: msgspec.Struct, have: msgspec.Struct, fields: list[str]) -> str:
+def _told(want: msgspec.Struct, have: msgspec.Struct, fields: Iterable[str]) -> str:
     told = []
     for field in fields:
         desired, found = getattr(want, field), getattr(have, field)
+        if desired == found:
+            continue
         if isinstance(found, msgspec.Struct) and isinstance(desired, msgspec.Struct):
-            inner = desired.__struct_fields__
-            told.append(
-                _told(
-                    desired, found, [name for name in inner if getattr(desired, name) != getattr(found, name)]
-                )
-            )
+            told.append(_told(desired, found, desired.__struct_fields__))
         else:
             told.append(f"{field} {is_not(_show(found), _show(desired))}")
     return "; ".join(told)

@@ -52,7 +52,9 @@ class Fights:
             fight = self.going.get(named)
             if fight is not None or len(times) == FIGHT_REPAIRS_PER_MIN:
                 rounds = 0 if named in guards else 1 if fight is None else fight.rounds + 1
-                self._give_in(named, rounds, now)
+                doubled = FIGHT_BACKOFF_S * 2.0 ** min(rounds - 1, _DOUBLINGS_MAX)
+                wait = min(doubled, FIGHT_BACKOFF_MAX_S) if rounds else 0.0
+                self.going[named] = Fight(now + wait, rounds)
 
     def held(self, todo: Sequence[Op], found: Kernel, now: float) -> dict[Op, float]:
         """Return the ops in ``todo`` whose objects meshd has paused repairing, with the seconds left to wait.
@@ -76,11 +78,6 @@ class Fights:
                 if isinstance(op, PutLink) and op.link.name not in found.links:
                     absent.setdefault(op.link.name, wait)
         return held
-
-    def _give_in(self, named: Named, rounds: int, now: float) -> None:
-        doubled = FIGHT_BACKOFF_S * 2.0 ** min(rounds - 1, _DOUBLINGS_MAX)
-        wait = min(doubled, FIGHT_BACKOFF_MAX_S) if rounds else 0.0
-        self.going[named] = Fight(now + wait, rounds)
 
     def _forget(self, now: float) -> None:
         self.going = {

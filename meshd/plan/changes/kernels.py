@@ -8,17 +8,7 @@ import msgspec
 
 from meshd.model import NetworkId
 from meshd.plan import names
-from meshd.plan.changes import kinds
-from meshd.plan.changes.ops import (
-    DelForwardAccepts,
-    DelLink,
-    Op,
-    Put,
-    PutRows,
-    RemakeLink,
-    RenameLink,
-    SetFirewall,
-)
+from meshd.plan.changes import kinds, ops
 from meshd.plan.changes.stale_flows import PORT_ADDRESSES
 from meshd.plan.elements import device, key_fields, value_fields
 from meshd.plan.objects import ForwardChain, ForwardState, Kernel
@@ -94,22 +84,22 @@ def of_network(kernel: Kernel, mark: str, network_id: NetworkId) -> Kernel:
     return found
 
 
-def carry_out(kernel: Kernel, op: Op) -> None:
+def carry_out(kernel: Kernel, op: ops.Op) -> None:
     """Apply an op to a Kernel value, with the same effect that it has on the real kernel."""
     match op:
-        case RenameLink():
+        case ops.RenameLink():
             rename(kernel, {op.old: op.new})
-        case DelLink():
+        case ops.DelLink():
             drop_devices(kernel, {op.key})
-        case SetFirewall():
+        case ops.SetFirewall():
             kernel.firewall, kernel.elements = op.text, dict(op.elements)
-        case DelForwardAccepts():
+        case ops.DelForwardAccepts():
             shut = op.key in kernel.forward_chains and kernel.forward_chains[op.key].shut
             kernel.forward_chains[op.key] = ForwardState(shut=shut, accepts=0)
-        case PutRows():
+        case ops.PutRows():
             join(kernel, Kernel(fdb=op.fdb, neigh=op.neigh))
-        case Put():
-            if isinstance(op, RemakeLink):
+        case ops.Put():
+            if isinstance(op, ops.RemakeLink):
                 drop_devices(kernel, {op.key})
             op.kind.of(kernel)[op.key] = op.value
         case _:

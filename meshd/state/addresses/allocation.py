@@ -8,7 +8,7 @@ The caller runs this loop, and must not await between a successful ``choose`` an
     tried = {hosts that are not alive}
     while True:
         try: index = choose(space, book, usage, me, now, want=want, tried=tried)
-        except NeedBlock as need: tried.add(need.owners[0]); ask need.owners[0] for need.size, need.exact
+        except NeedBlock as need: tried.add(need.owners[0]); ask need.owners[0] for need.size, want
 """
 
 from collections import Counter
@@ -19,7 +19,7 @@ import msgspec
 from meshd import shell
 from meshd.config import COOLDOWN_S, GRANT_DEPTH_MAX, GRANT_DEPTH_MAX_ONE
 from meshd.errors import BadRequest, InUse, Unavailable
-from meshd.model import EndpointId, HostId, NetworkId
+from meshd.model import EndpointId, HostId
 from meshd.state.addresses.confirm import Unconfirmed
 from meshd.state.addresses.grants import Block, GrantBook
 from meshd.state.addresses.layout import IndexSpace
@@ -42,14 +42,10 @@ class NeedBlock(Unavailable):
 
     code = "need-block"
 
-    def __init__(
-        self, what: str, network: NetworkId, owners: list[HostId], *, exact: int | None, size: int
-    ) -> None:
+    def __init__(self, what: str, owners: list[HostId], *, size: int) -> None:
         super().__init__(what, "retry")
-        self.network = network
         # The hosts to ask for a block, most free addresses first. Never empty; excludes hosts already tried.
         self.owners = owners
-        self.exact = exact  # the specific index that is needed, or None
         self.size = size
 
 
@@ -133,7 +129,7 @@ def choose(
     askable = [holding.owner for holding in others if holding.free and holding.owner not in tried]
     if askable:
         what = f"this host has no free address in network {space.name}"
-        raise NeedBlock(what, space.network, askable, exact=None, size=space.size)
+        raise NeedBlock(what, askable, size=space.size)
     for last in (cooled, _never_used(space, valid, use), _least_recently_released(space, valid, use)):
         if last is not None:
             return last
@@ -182,9 +178,7 @@ def _explicit(
             f"{ip} is in a block owned by {name_of(owner)}, which did not transfer it",
             f"choose another address, or bring {_back(name_of(owner))}",
         )
-    raise NeedBlock(
-        f"{ip} is in a block owned by {name_of(owner)}", space.network, [owner], exact=want, size=1
-    )
+    raise NeedBlock(f"{ip} is in a block owned by {name_of(owner)}", [owner], size=1)
 
 
 def _unowned(

@@ -9,8 +9,6 @@ awaits anything, then write them to the journal, and only then send them.
 
 from collections.abc import Collection, Iterator, Sequence
 
-import msgspec
-
 from meshd.config import BLOCK_SHARE, GRANT_DEPTH_MAX, GRANT_DEPTH_MAX_ONE
 from meshd.errors import Unavailable
 from meshd.model import NO_PARENT, Grant, HostId, Item, NetworkId
@@ -22,25 +20,6 @@ from meshd.state.addresses.successors import chosen
 
 DEAL_SHARE = 0.5  # the share of a new network's pool that is granted to the other live hosts
 BLOCK_MAX_FIRST = 64  # the first requested block has min(64, pool / (8 * live hosts)) indices
-
-
-class _Choice(msgspec.Struct, frozen=True):
-    """A candidate block to grant. It lies in this host's block ``leaf``, in a run of ``gap`` free indices."""
-
-    start: int
-    size: int
-    leaf: Block
-    gap: int
-
-    @property
-    def merit(self) -> tuple[int, int, int, int]:
-        """The sort key; higher is better.
-
-        The criteria, most important first: (1) A large block. (2) Few earlier transfers, so that the
-        recipient may pass the block on. (3) A short free run, so that this host keeps its longest. (4) A high
-        start, because hosts allocate from the bottom.
-        """
-        return self.size, -self.leaf.depth, -self.gap, self.start
 
 
 def genesis(network_id: NetworkId, size: int, creator: HostId, live_hosts: Sequence[HostId]) -> Item:
@@ -148,12 +127,22 @@ def transfer(
     spare = sum(end - start for _, start, end in free)
     most = max(1, min(block_size(book, space, to, live), size or spare, spare // 2))
     choices = [
-        _Choice(*cut, leaf, end - start)
+        (Block(*cut, leaf.grant, leaf.depth), end - start)
         for leaf, start, end in free
         if (cut := _cut(space, start, end, most)) is not None
     ]
-    best = max(choices, key=lambda choice: choice.merit)
-    return [grant_item(Grant(space.network, best.start, best.size, to, me, best.leaf.grant))]
+    best, _ = max(choices, key=lambda choice: _merit(*choice))
+    return [grant_item(Grant(space.network, best.start, best.size, to, me, best.grant))]
+
+
+def _merit(block: Block, gap: int) -> tuple[int, int, int, int]:
+    """Rate a candidate block to grant, which lies in a run of ``gap`` free indices. Higher is better.
+
+    The criteria, most important first: (1) A large block. (2) Few earlier transfers, so that the recipient
+    may pass the block on. (3) A short free run, so that this host keeps its longest. (4) A high start,
+    because hosts allocate from the bottom.
+    """
+    return block.size, -block.depth, -gap, block.start
 
 
 def _cut(space: IndexSpace, start: int, end: int, most: int) -> tuple[int, int] | None:

@@ -391,7 +391,14 @@ def _space(
     of: tuple[PlacedSubnet, ...],
 ) -> IndexSpace:
     start, size = of[0].start, _size(of)
-    why = _reservations(subnets, kept, of, start, size)
+    candidates = [(subnet.index(subnet.prefix.network_address), OWN_ADDRESS) for subnet in of]
+    if of[0].prefix.version == 4:
+        candidates.append((start + size - 1, BROADCAST))
+    candidates += [(subnet.index(ip), reason) for ip, reason in kept.items() for subnet in subnets]
+    why: dict[int, str] = {}  # the indices that are never allocated, each with the first reason
+    for index, reason in candidates:
+        if index is not None and start <= index < start + size:
+            why.setdefault(index, reason)
     reserved = tuple(sorted(why))
     reasons = tuple(why[index] for index in reserved)
     return IndexSpace(
@@ -410,22 +417,6 @@ def _kept(network: Network) -> dict[Ip, str]:
     for text, reason in told:
         kept.setdefault(parse_address(text, f"network {network.name}: "), reason)
     return kept
-
-
-def _reservations(
-    subnets: Sequence[PlacedSubnet], kept: Mapping[Ip, str], of: Sequence[PlacedSubnet], start: int, size: int
-) -> dict[int, str]:
-    """Return the indices that are never allocated, each with the reason."""
-    own = [subnet.index(subnet.prefix.network_address) for subnet in of]
-    why = {index: OWN_ADDRESS for index in own if index is not None and start <= index < start + size}
-    if of[0].prefix.version == 4:
-        why.setdefault(start + size - 1, BROADCAST)
-    for address, reason in kept.items():
-        for subnet in subnets:
-            index = subnet.index(address)
-            if index is not None and start <= index < start + size:
-                why.setdefault(index, reason)
-    return why
 
 
 def _auto(ip_range: Sequence[str], of: Sequence[PlacedSubnet]) -> tuple[int, int]:

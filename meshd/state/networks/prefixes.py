@@ -9,7 +9,7 @@ import functools
 import ipaddress
 from bisect import bisect_left, bisect_right, insort
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from typing import NamedTuple
 
 from meshd.state.addresses.layout import Prefix
@@ -116,12 +116,6 @@ def prefix_taken(text: str, what: str) -> UsedPrefix | None:
     """
     prefix = _prefix(text)
     return UsedPrefix(prefix, what) if prefix is not None and prefix.prefixlen else None
-
-
-def routes_taken(routes: Sequence[str], whose: str) -> list[UsedPrefix]:
-    """Parse a host's routes. ``whose`` names the host in error messages."""
-    found = (prefix_taken(route, f"route {route} of {whose}") for route in routes)
-    return [taken for taken in found if taken is not None]
 
 
 @functools.lru_cache(maxsize=1 << 14)  # cached because each new network needs all hosts' routes parsed

@@ -25,8 +25,8 @@ from meshd.state.networks.lan import (
     plan_options,
 )
 from meshd.state.networks.pools import default_v4, default_v6
-from meshd.state.networks.prefixes import Prefixes, routes_taken
-from meshd.state.networks.subnets import AddressSettings, check_free, lay_out, parse_subnets
+from meshd.state.networks.prefixes import Prefixes, prefix_taken
+from meshd.state.networks.subnets import check_free, lay_out, parse_subnets
 
 LABELS_MAX = 64  # the most labels per network; the same limit applies to options
 LABEL_KEY_MAX_CHARS = 255
@@ -132,16 +132,15 @@ def plan_network(
     hosts: Mapping[HostId, HostFacts],
     pools: config.PoolSettings,
     secret: bytes,
-    routes: Sequence[str] = (),
     builtin: bool = False,
     vnis: Mapping[int, str] | None = None,
 ) -> Network:
     """Validate ``request`` and return the record of the new network.
 
     ``networks`` holds the existing networks, and ``hosts`` the facts that each known host has published.
-    ``secret`` is the cluster's secret, from which the default IPv6 pool is derived. ``routes`` are this
-    host's current routes. ``vnis`` describes VNIs that something other than a network uses. ``builtin`` is
-    true when the daemon itself creates one of BUILTIN_NAMES.
+    ``secret`` is the cluster's secret, from which the default IPv6 pool is derived. ``vnis`` describes
+    VNIs that something other than a network uses. ``builtin`` is true when the daemon itself creates one of
+    BUILTIN_NAMES.
 
     A request without subnets gets an IPv4 subnet from the pools, and with ``ipv6`` also an IPv6 one. Raises
     BadRequest, Conflict (name, subnet or VNI in use) or Unavailable (pools exhausted).
@@ -158,7 +157,7 @@ def plan_network(
     check_labels(request.labels)
     _check_flags(request)
     routed.check(request.options, request.subnets, internal=request.internal)
-    prefixes = _prefixes(request, network_id, creator, networks, hosts, pools, secret, routes)
+    prefixes = _prefixes(request, network_id, creator, networks, hosts, pools, secret)
     ipv6 = any(prefix.version == 6 for prefix in prefixes)
     tunnel = encrypted.OPTION in options
     network = Network(
@@ -175,8 +174,7 @@ def plan_network(
         host_access=request.host_access,
         broadcast=request.broadcast or (request.driver == "overlay" and needs_broadcast(options)),
     )
-    wanted = AddressSettings(request.subnets, request.gateways, request.ip_range, request.exclude)
-    return lay_out(network_id, network, prefixes, wanted)
+    return lay_out(network_id, network, prefixes, request.gateways, request.ip_range, request.exclude)
 
 
 def needs_broadcast(options: Mapping[str, str]) -> bool:
@@ -184,12 +182,10 @@ def needs_broadcast(options: Mapping[str, str]) -> bool:
     return vips.OPTION in options or allowed.ADVERTISING in allowed.allowed(options)
 
 
-def taken_prefixes(
-    networks: Claims, hosts: Iterable[HostFacts], routes: Sequence[str] = (), lan: str | None = None
-) -> list[Prefixes]:
+def taken_prefixes(networks: Claims, hosts: Iterable[HostFacts], lan: str | None = None) -> list[Prefixes]:
     """Return the prefixes that a new subnet must not overlap. See Claims.prefixes for ``lan``."""
-    routed = [taken for facts in hosts for taken in routes_taken(facts.routes, facts.name)]
-    return [*networks.prefixes(lan), Prefixes([*routed, *routes_taken(routes, "this host")])]
+    routes = (prefix_taken(to, f"route {to} of {facts.name}") for facts in hosts for to in facts.routes)
+    return [*networks.prefixes(lan), Prefixes(filter(None, routes))]
 
 
 def _prefixes(
@@ -200,7 +196,6 @@ def _prefixes(
     hosts: Mapping[HostId, HostFacts],
     pools: config.PoolSettings,
     secret: bytes,
-    routes: Sequence[str],
 ) -> list[Prefix]:
     """Validate the requested subnets and choose defaults for the missing ones.
 
@@ -211,10 +206,10 @@ def _prefixes(
     concerned = _concerned(request.driver, request.options, prefixes, creator, hosts)
     if request.driver in LAN_DRIVERS:
         lan = own_lan(request.driver, request.parent, host_access=request.host_access)
-        check_free(prefixes, taken_prefixes(networks, concerned, lan=lan), ONE_LAN)
+        check_free(prefixes, taken_prefixes(networks, concerned, lan), ONE_LAN)
     else:
-        check_free(prefixes, taken_prefixes(networks, concerned, routes))
-    taken = taken_prefixes(networks, hosts.values(), routes)
+        check_free(prefixes, taken_prefixes(networks, concerned))
+    taken = taken_prefixes(networks, hosts.values())
     if not prefixes:
         prefixes = [default_v4(network_id, request.driver, pools.v4, taken)]
     if request.ipv6 and all(prefix.version == 4 for prefix in prefixes):
@@ -262,7 +257,7 @@ def check_addable(
         )
     lan = own_lan(network.driver, parent_of(network), host_access=network.host_access)
     concerned = _concerned(network.driver, network.options, prefixes, me, hosts)
-    check_free(prefixes, taken_prefixes(networks, concerned, lan=lan), "choose another")
+    check_free(prefixes, taken_prefixes(networks, concerned, lan), "choose another")
 
 
 def unreadable(network_id: NetworkId, network: Network) -> str:

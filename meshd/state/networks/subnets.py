@@ -29,15 +29,6 @@ EXCLUDE_MAX = 256  # the most --exclude addresses per network
 OTHER_GATEWAY = "choose an address between the subnet's first and last addresses, or omit --gateway"
 
 
-class AddressSettings(msgspec.Struct, frozen=True):
-    """The address settings of a request, as unparsed text."""
-
-    subnets: tuple[str, ...] = ()
-    gateways: tuple[str, ...] = ()
-    ip_range: tuple[str, ...] = ()
-    exclude: tuple[str, ...] = ()
-
-
 def parse_prefix(text: str, what: str) -> Prefix:
     """Parse strict CIDR notation. Raises BadRequest, which names the field ``what`` and shows the syntax."""
     quoted, form = f"{what} {text[:QUOTED_MAX_CHARS]!r}", "write it like 10.1.0.0/24"
@@ -106,19 +97,24 @@ def check_free(
 
 
 def lay_out(
-    network_id: bytes, network: Network, prefixes: Sequence[Prefix], wanted: AddressSettings
+    network_id: bytes,
+    network: Network,
+    prefixes: Sequence[Prefix],
+    gateways: Sequence[str] = (),
+    ip_range: Sequence[str] = (),
+    exclude: Sequence[str] = (),
 ) -> Network:
     """Return ``network`` with its subnets, gateways, ranges and exclusions set. Raises BadRequest."""
     placed = _place(prefixes)
-    excluded = _excluded(prefixes, wanted.exclude)
-    gateways = choose_gateways(prefixes, wanted.gateways, excluded)
+    excluded = _excluded(prefixes, exclude)
+    chosen = choose_gateways(prefixes, gateways, excluded)
     planned = msgspec.structs.replace(
         network,
-        subnets=tuple(Subnet(str(of.prefix), str(gateways[of.prefix]), of.start) for of in placed),
-        ip_range=_ranges(prefixes, wanted.ip_range),
+        subnets=tuple(Subnet(str(of.prefix), str(chosen[of.prefix]), of.start) for of in placed),
+        ip_range=_ranges(prefixes, ip_range),
         exclude=tuple(str(address) for address in excluded),
     )
-    _check_vips(planned, gateways)
+    _check_vips(planned, chosen)
     try:
         layout = Layout.build(network_id, planned)
     except NoRange:
@@ -140,13 +136,17 @@ def _check_vips(network: Network, gateways: Mapping[Prefix, Ip]) -> None:
             raise BadRequest(
                 f"virtual address {address} is the gateway address, which every host uses", "name another"
             )
-        ends = {prefix.network_address: "network"}
-        if prefix.version == 4:
-            ends[prefix.broadcast_address] = "broadcast"
-        if address in ends:
-            raise BadRequest(
-                f"virtual address {address} is the {ends[address]} address of subnet {prefix}", "name another"
-            )
+        if special := _special(address, prefix):
+            raise BadRequest(f"virtual address {address} is {special}", "name another")
+
+
+def _special(address: Ip, prefix: Prefix) -> str:
+    """Describe a subnet's network or broadcast address. Returns "" for any other address."""
+    if address == prefix.network_address:
+        return f"the network address of subnet {prefix}"
+    if prefix.version == 4 and address == prefix.broadcast_address:
+        return f"the broadcast address of subnet {prefix}"
+    return ""
 
 
 def _place(prefixes: Sequence[Prefix]) -> list[PlacedSubnet]:
@@ -217,10 +217,8 @@ def choose_gateways(
                 f"two gateways for subnet {prefix} ({chosen[prefix]}, {address})",
                 "specify one gateway per subnet",
             )
-        if address == prefix.network_address:
-            raise BadRequest(f"gateway {address} is the network address of subnet {prefix}", OTHER_GATEWAY)
-        if prefix.version == 4 and address == prefix.broadcast_address:
-            raise BadRequest(f"gateway {address} is the broadcast address of subnet {prefix}", OTHER_GATEWAY)
+        if special := _special(address, prefix):
+            raise BadRequest(f"gateway {address} is {special}", OTHER_GATEWAY)
         if address in excluded:
             raise BadRequest(
                 f"gateway {address} is also excluded",
@@ -231,8 +229,7 @@ def choose_gateways(
     for prefix in prefixes:
         if prefix not in chosen:
             free = (prefix.network_address + n for n in range(1, min(prefix.num_addresses, EXCLUDE_MAX + 2)))
-            end = prefix.broadcast_address if prefix.version == 4 else None
-            gateway = next((address for address in free if address not in barred and address != end), None)
+            gateway = next((ip for ip in free if ip not in barred and not _special(ip, prefix)), None)
             if gateway is None:
                 raise BadRequest(f"no address of subnet {prefix} is left for the gateway", "exclude less")
             chosen[prefix] = gateway

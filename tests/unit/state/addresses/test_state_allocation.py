@@ -152,7 +152,7 @@ def test_a_host_without_space_is_told_whom_to_ask_most_free_first():
     with pytest.raises(NeedBlock) as caught:
         world.choose(D)
     need = caught.value
-    assert (need.network, need.exact, need.size) == (NET, None, 16)
+    assert need.size == 16
     assert need.owners == [A, C, B]
     with pytest.raises(NeedBlock) as caught:
         world.choose(D, tried={A, C})
@@ -219,7 +219,7 @@ def test_an_explicit_address_in_own_space_is_taken_even_while_it_cools():
 def test_an_explicit_address_elsewhere_needs_exactly_that_one_from_its_owner():
     with pytest.raises(NeedBlock) as caught:
         World((8, 8, B)).choose(want=9)
-    assert (caught.value.owners, caught.value.exact, caught.value.size) == ([B], 9, 1)
+    assert (caught.value.owners, caught.value.size) == ([B], 1)
     assert caught.value.what == "10.1.0.9 of network blue is in a block owned by host2"
 
 

@@ -97,7 +97,7 @@ class Cluster(RuleBasedStateMachine):
                 owner = need.owners[0]
                 tried.add(owner)
                 if self.sides[owner] == self.sides[me]:
-                    self.ask(me, owner, need.size, need.exact)
+                    self.ask(me, owner, need.size, want)
             except (Unavailable, BadRequest, Conflict):
                 return endpoint
         host.usage.reserve(NET, index, endpoint)

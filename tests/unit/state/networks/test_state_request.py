@@ -49,9 +49,7 @@ def claims(items):
     return Claims((each.id, each.body) for each in items if isinstance(each.body, Network))
 
 
-def plan(
-    name="green", builtin=False, networks=(BLUE, LOCAL, GONE), pools=None, routes=(), hosts=HOSTS, **request
-):
+def plan(name="green", builtin=False, networks=(BLUE, LOCAL, GONE), pools=None, hosts=HOSTS, **request):
     return plan_network(
         NetworkRequest(name, **request),
         ID,
@@ -61,7 +59,6 @@ def plan(
         hosts=hosts,
         pools=pools or PoolSettings(),
         secret=SECRET,
-        routes=routes,
         builtin=builtin,
     )
 
@@ -128,7 +125,7 @@ def test_defaults_keep_clear_of_networks_of_all_hosts_routes_and_of_this_hosts_o
     assert other.subnet_of(half)
     assert not other.overlaps(chosen)
     with pytest.raises(Unavailable, match="no subnet is free: all 32 prefixes"):
-        plan(pools=pools, routes=["10.1.0.0/16"])
+        plan(pools=pools, hosts={**HOSTS, A: HostFacts("host1", bytes(4), 4789, 1500, routes=(str(half),))})
 
 
 def test_a_bridge_may_use_what_another_host_routes_but_not_what_its_own_does():
@@ -206,8 +203,8 @@ REFUSED = [
     ({"subnets": ("172.20.1.0/24",)}, Conflict, "subnet 172.20.1.0/24 overlaps network blue (172.20.0.0/16)"),
     ({"subnets": ("172.0.0.0/8",)}, Conflict, "subnet 172.0.0.0/8 overlaps network blue (172.20.0.0/16)"),
     ({"subnets": ("10.0.3.0/24",)}, Conflict, "subnet 10.0.3.0/24 overlaps route 10.0.0.0/16 of host2"),
-    ({"subnets": ("172.31.0.0/24",), "routes": ("172.31.0.0/20",)}, Conflict,
-     "subnet 172.31.0.0/24 overlaps route 172.31.0.0/20 of this host"),
+    ({"subnets": ("192.168.0.0/25",)}, Conflict,
+     "subnet 192.168.0.0/25 overlaps route 192.168.0.0/24 of host1"),
     ({"subnets": ("172.16.0.5/24",)}, BadRequest, "subnet 172.16.0.5/24 has host bits set"),
     ({"subnets": ("172.16.0.0/24",), "gateways": ("172.17.0.1",)}, BadRequest,
      "gateway 172.17.0.1 is outside the subnets (172.16.0.0/24)"),
@@ -256,12 +253,11 @@ def test_the_body_of_a_request_is_strict():
         ("192.168.0.0/24", "route 192.168.0.0/24 of host1"),
         ("10.0.0.0/15", "route 10.0.0.0/16 of host2"),
         ("192.168.4.0/23", "route 192.168.5.0/24 of host2"),
-        ("10.9.8.0/24", "route 10.9.0.0/16 of this host"),
         ("10.8.0.0/16", None),
     ],
 )
 def test_taken_prefixes_say_whose_they_are(prefix, whose):
-    taken = taken_prefixes(claims([BLUE, GONE]), HOSTS.values(), ["10.9.0.0/16"])
+    taken = taken_prefixes(claims([BLUE, GONE]), HOSTS.values())
     found = meeting(ipaddress.ip_network(prefix), taken)
     assert (found and found.what) == whose
 
@@ -271,7 +267,7 @@ def test_a_network_that_is_the_lan_may_have_the_subnet_that_hosts_route_and_says
     driver, mode
 ):
     lan = {"subnets": ("192.168.0.0/24",), "gateways": ("192.168.0.254",), "ip_range": ("192.168.0.64/26",)}
-    network = plan(driver=driver, routes=("192.168.0.0/24",), **lan)
+    network = plan(driver=driver, **lan)
     assert network.options == {"mode": mode}, "without --parent each host finds its own"
     assert (network.vni, network.subnets) == (0, (Subnet("192.168.0.0/24", "192.168.0.254"),))
     space = Layout.build(ID, network).spaces[0]

@@ -14,7 +14,7 @@ from meshd.state.addresses.usage import Usage
 from meshd.state.networks.lan import asked_options
 from meshd.state.networks.prefixes import Prefixes, UsedPrefix
 from meshd.state.networks.request import unreadable
-from meshd.state.networks.subnets import AddressSettings, check_free, lay_out, parse_subnets
+from meshd.state.networks.subnets import check_free, lay_out, parse_subnets
 from tests.support.layout import texts
 
 ID, HOST = b"N" * 16, b"H" * 16
@@ -28,9 +28,7 @@ def all_of(space):
 
 
 def plan(*subnets, **wanted):
-    return lay_out(
-        ID, Network("blue", "overlay", ()), parse_subnets(subnets), AddressSettings(subnets, **wanted)
-    )
+    return lay_out(ID, Network("blue", "overlay", ()), parse_subnets(subnets), **wanted)
 
 
 ELSEWHERE = "choose another subnet, or omit --subnet"

@@ -7,7 +7,7 @@ import pytest
 from meshd.errors import BadRequest
 from meshd.model import Network, Subnet
 from meshd.state.addresses.layout import Layout
-from meshd.state.networks.subnets import AddressSettings, lay_out, parse_subnets
+from meshd.state.networks.subnets import lay_out, parse_subnets
 from meshd.state.networks.vips import packed, parse
 
 ID = b"N" * 16
@@ -15,7 +15,7 @@ ID = b"N" * 16
 
 def plan(vip, *subnets, **wanted):
     network = Network("blue", "overlay", (), options={"vip": vip})
-    return lay_out(ID, network, parse_subnets(subnets), AddressSettings(subnets, **wanted))
+    return lay_out(ID, network, parse_subnets(subnets), **wanted)
 
 
 def test_addresses_and_prefixes_of_both_families_may_be_named():
