@@ -30,10 +30,9 @@ def _tools() -> None:
 
 @pytest.fixture(scope="session", autouse=True)
 def _slower_polling() -> Iterator[None]:
-    """Poll half as often as a lab normally does. Each poll takes 5 ms of CPU time from the other workers."""
+    """Start polling more slowly than a lab normally does. Each poll takes about 5 ms of CPU time."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("meshctl.lab.host.POLL_S", 0.05)
-        patch.setattr("meshctl.lab.host.POLL_SHARE", 0.2)
         yield
 
 

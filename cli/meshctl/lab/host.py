@@ -25,8 +25,7 @@ MEET_S = 60.0  # for all hosts to see each other
 # repair (RECONCILE_S), which would otherwise hide a lost update.
 SETTLE_S = 25.0
 STOP_S = 30.0
-POLL_S, POLL_MAX_S = 0.02, 0.5  # bounds of the polling interval
-POLL_SHARE = 0.1  # within those bounds, the interval is this share of the time waited so far
+POLL_S, POLL_MAX_S = 0.02, 0.5  # Bounds of the polling interval, which is a tenth of the time waited so far.
 OPERATOR_CODE = "operator-code"  # the file in the lab's directory that stores the operator code
 
 
@@ -39,7 +38,7 @@ class Surroundings(Protocol):
     mounts: dict[Path, Path]
 
 
-def wait_for(what: str, seconds: float, holds: Callable[[], bool]) -> None:
+def wait_for(what: str, seconds: float, holds: Callable[[], bool], poll_max_s: float = POLL_MAX_S) -> None:
     """Poll until ``holds()`` is true, retrying if a daemon is unreachable.
 
     Raises Failed after ``seconds``.
@@ -52,7 +51,7 @@ def wait_for(what: str, seconds: float, holds: Callable[[], bool]) -> None:
         waited = time.monotonic() - began
         if waited > seconds:
             raise Failed(f"{what}: not within {seconds:.0f} s")
-        time.sleep(min(max(waited * POLL_SHARE, POLL_S), POLL_MAX_S))
+        time.sleep(min(max(waited / 10, POLL_S), poll_max_s))
 
 
 class Host:

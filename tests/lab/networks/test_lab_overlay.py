@@ -99,7 +99,10 @@ def test_a_process_starts_once_the_hosts_on_its_network_have_its_endpoint_in_the
         )  # fmt: skip
         of_second = Client(str(second.socket))
         wait_for(
-            "the process has an endpoint", 25, lambda: len(of_second.get("endpoints", network=overlay)) == 2
+            "the process has an endpoint",
+            25,
+            lambda: len(of_second.get("endpoints", network=overlay)) == 2,
+            poll_max_s=0.02,  # the process waits only half a second for the stopped daemon
         )
     finally:
         os.kill(first.pid, signal.SIGCONT)
