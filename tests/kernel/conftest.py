@@ -3,10 +3,15 @@
 import concurrent.futures
 import contextlib
 import ctypes
+import fcntl
+import functools
 import json
 import os
 import secrets
 import shutil
+import signal
+import socket
+import struct
 import subprocess
 from pathlib import Path
 
@@ -14,7 +19,10 @@ import pytest
 
 from tests.kernel.onehost import Site
 
+LIBC = ctypes.CDLL(None, use_errno=True)
 CLONE_NEWNET = 0x40000000
+MS_BIND, MNT_DETACH = 0x1000, 2
+SIOCSIFFLAGS, IFF_UP = 0x8914, 1
 ROOT = Path(__file__).resolve().parents[2]
 
 NETLINK_TOOLS = ("ip", "bridge", "nft", "ping")
@@ -30,20 +38,47 @@ def pytest_collection_modifyitems(items):
             item.add_marker(pytest.mark.kernel)
 
 
+def checked(result):
+    if result:
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+
+
+@functools.cache
+def namespace_folder():
+    """Return the folder of named namespaces, after `ip` has made it a shared mount."""
+    name = "mt-" + secrets.token_hex(4)
+    subprocess.run(["ip", "netns", "add", name], check=True)
+    subprocess.run(["ip", "netns", "del", name], check=True)
+    return Path("/run/netns")
+
+
 class Netns:
-    """A network namespace. ``call`` runs a function on a thread that lives in it; ``run`` a command."""
+    """A network namespace. ``call`` runs a function on a thread that lives in it; ``run`` a command.
+
+    It is created and deleted by the system calls of `ip netns`, which saves four processes per namespace.
+    """
 
     def __init__(self):
         self.name = "mt-" + secrets.token_hex(4)
-        subprocess.run(["ip", "netns", "add", self.name], check=True)
-        self._thread = concurrent.futures.ThreadPoolExecutor(1, initializer=self._enter)
-        self.run("ip", "link", "set", "lo", "up")
+        self._path = namespace_folder() / self.name
+        self._path.touch(0, exist_ok=False)
+        self._thread = concurrent.futures.ThreadPoolExecutor(1)
+        try:
+            self.call(self._create)
+        except BaseException:
+            self.close()
+            raise
+
+    def _create(self):
+        checked(LIBC.unshare(CLONE_NEWNET))
+        checked(LIBC.mount(b"/proc/thread-self/ns/net", bytes(self._path), None, ctypes.c_ulong(MS_BIND), None))
+        with socket.socket(type=socket.SOCK_DGRAM) as sock:
+            fcntl.ioctl(sock, SIOCSIFFLAGS, struct.pack("16sH22x", b"lo", IFF_UP))
 
     def _enter(self):
-        fd = os.open(f"/run/netns/{self.name}", os.O_RDONLY | os.O_CLOEXEC)
+        fd = os.open(self._path, os.O_RDONLY | os.O_CLOEXEC)
         try:
-            if ctypes.CDLL(None, use_errno=True).setns(fd, CLONE_NEWNET):
-                raise OSError(ctypes.get_errno(), "setns")
+            checked(LIBC.setns(fd, CLONE_NEWNET))
         finally:
             os.close(fd)
 
@@ -52,7 +87,7 @@ class Netns:
 
     def run(self, *command, check=True, **more):
         options = {"capture_output": True, "text": True, "check": False, **more}
-        if command[0] in NETLINK_TOOLS and "netns" not in command:
+        if command[0] in NETLINK_TOOLS and command[1:2] != ("netns",):
             with concurrent.futures.ThreadPoolExecutor(1, initializer=self._enter) as thread:
                 done = thread.submit(subprocess.run, command, **options).result()
         else:
@@ -65,12 +100,17 @@ class Netns:
         return json.loads(self.run(*command).stdout or "[]")
 
     def close(self):
+        """Kill the processes in the namespace and delete it, unless the test has deleted it."""
         self._thread.shutdown()
-        for pid in subprocess.run(
-            ["ip", "netns", "pids", self.name], capture_output=True, text=True, check=False
-        ).stdout.split():
-            os.kill(int(pid), 9)
-        subprocess.run(["ip", "netns", "del", self.name], check=False)
+        if not self._path.exists():
+            return
+        own = self._path.stat()
+        for pid in filter(str.isdigit, os.listdir("/proc")):
+            with contextlib.suppress(OSError):  # the process has exited
+                if os.path.samestat(own, os.stat(f"/proc/{pid}/ns/net")):
+                    os.kill(int(pid), signal.SIGKILL)
+        LIBC.umount2(bytes(self._path), MNT_DETACH)
+        self._path.unlink()
 
 
 @pytest.fixture
