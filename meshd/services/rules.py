@@ -225,6 +225,7 @@ def _inet() -> str:
     return _render(_INET + draw + chains)
 
 
+@functools.cache
 def _render(text: str, versions: str = "46") -> str:
     """Expand each line with ``IPV`` or the suffix ``V`` once per IP version, and fill in the constants."""
     lines = []
