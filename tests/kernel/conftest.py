@@ -62,16 +62,20 @@ class Netns:
         self.name = "mt-" + secrets.token_hex(4)
         self._path = namespace_folder() / self.name
         self._path.touch(0, exist_ok=False)
-        self._thread = concurrent.futures.ThreadPoolExecutor(1)
+        self._thread = concurrent.futures.ThreadPoolExecutor(1, initializer=self._enter)
         try:
-            self.call(self._create)
+            # Not on ``_thread``, which would keep the namespace alive after a test has deleted it.
+            with concurrent.futures.ThreadPoolExecutor(1) as thread:
+                thread.submit(self._create).result()
         except BaseException:
             self.close()
             raise
 
     def _create(self):
         checked(LIBC.unshare(CLONE_NEWNET))
-        checked(LIBC.mount(b"/proc/thread-self/ns/net", bytes(self._path), None, ctypes.c_ulong(MS_BIND), None))
+        checked(
+            LIBC.mount(b"/proc/thread-self/ns/net", bytes(self._path), None, ctypes.c_ulong(MS_BIND), None)
+        )
         with socket.socket(type=socket.SOCK_DGRAM) as sock:
             fcntl.ioctl(sock, SIOCSIFFLAGS, struct.pack("16sH22x", b"lo", IFF_UP))
 
