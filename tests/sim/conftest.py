@@ -1,0 +1,17 @@
+"""Lets the simulated hosts share the results of public-key operations."""
+
+from functools import cache
+
+import pytest
+
+from meshd.node import authority, ringkeys
+from meshd.wire import hostkeys, proofs
+
+
+@pytest.fixture(autouse=True)
+def _cached_cryptography(monkeypatch):
+    """Compute each signature check and pairwise key once. Both are pure, and took a fifth of the time."""
+    signed = cache(hostkeys.signed)
+    monkeypatch.setattr(proofs, "signed", signed)
+    monkeypatch.setattr(authority, "signed", signed)
+    monkeypatch.setattr(ringkeys, "pair_key", cache(hostkeys.pair_key))
