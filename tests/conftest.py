@@ -89,6 +89,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:
+    gc.collect(0)  # freeing the previous test's objects is cheapest now, while they are in the CPU's cache
     marker.check(item)
 
 
@@ -101,7 +102,7 @@ def pytest_collection() -> Generator[None, object, object]:
     finally:
         gc.collect()
         gc.freeze()
-        gc.set_threshold(20_000)  # the default of 700 allocations makes it run thousands of times a second
+        gc.set_threshold(50_000)  # the default of 700 allocations makes it run thousands of times a second
         gc.enable()
 
 

@@ -103,7 +103,7 @@ class Worker:
             os.kill(self.process.pid, signal.SIGINT)
 
     def _log(self, reports):
-        hook, where = self._config.hook, {"nodeid": self._last.nodeid, "location": self._last.location}
+        hook, where = self._config.hook, {"nodeid": reports[0].nodeid, "location": reports[0].location}
         hook.pytest_runtest_logstart(**where)
         for report in reports:
             hook.pytest_runtest_logreport(report=report)

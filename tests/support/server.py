@@ -98,7 +98,10 @@ class Server(Machine):
 
 def open_in(folder):
     """Return the files below a folder that this process has open."""
-    files = (os.path.realpath(f"/proc/self/fd/{fd}") for fd in os.listdir("/proc/self/fd"))
+    files = []
+    for fd in os.listdir("/proc/self/fd"):
+        with contextlib.suppress(FileNotFoundError):  # closed by now, like the one that listed the folder
+            files.append(os.readlink(f"/proc/self/fd/{fd}"))
     return [file for file in files if file.startswith(f"{folder}/")]
 
 

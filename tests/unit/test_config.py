@@ -254,6 +254,7 @@ def test_an_empty_config_is_not_the_current_folder(capsys):
     assert capsys.readouterr().err.splitlines()[0] == "error: argument --config: must not be empty"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("asked", ["--check", "--help", "--version"])
 def test_a_reader_that_went_away_ends_the_command_without_a_word(tmp_path, asked):
     file = tmp_path / "meshd.toml"
@@ -268,6 +269,7 @@ def test_a_reader_that_went_away_ends_the_command_without_a_word(tmp_path, asked
     assert (done.returncode, done.stderr) == (141, b"")
 
 
+@pytest.mark.slow
 def test_an_error_without_standard_error_is_not_taken_for_the_answer(tmp_path):
     command = ["sh", "-c", 'exec "$@" 2>&-', "sh", sys.executable, "-m", "meshd", "--config", str(tmp_path)]
     done = subprocess.run(command, stdout=subprocess.PIPE, check=False)

@@ -49,6 +49,7 @@ def test_every_key_is_documented_and_every_documented_key_exists() -> None:
     parse(documented, "meshd.toml")
 
 
+@pytest.mark.slow
 def test_the_daemon_accepts_the_documented_configuration() -> None:
     done = subprocess.run(
         [sys.executable, "-m", "meshd", "--config", str(CONFIG), "--check"],

@@ -81,6 +81,7 @@ def test_what_fails_again_and_again_is_told_once_and_then_seldom(monkeypatch: py
     assert [said("disk full", seldom=True), said("disk full", seldom=True)] == [True, False]
 
 
+@pytest.mark.slow
 def test_a_line_that_a_full_disk_does_not_take_is_lost_and_nothing_else() -> None:
     program = "from meshd import config, log; log.configure(config.LogSettings()); log._output.info('a line'); print('on')"
     with open("/dev/full", "w") as full:
@@ -103,6 +104,7 @@ structlog.get_logger("meshd").info("big", what="x" * 1_000_000)
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stream, at_journal", [("", True), ("1:2", False)])
 def test_only_where_standard_error_is_the_journal_do_entries_go_there(
     tmp_path: Path, stream: str, at_journal: bool

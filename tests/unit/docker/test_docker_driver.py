@@ -89,36 +89,34 @@ async def test_only_root_and_the_daemons_own_user_may_call():
 WITH_BODY = {path[1:]: method for path, method in METHODS.items() if method.form is not plugin.cnm.Empty}
 
 
+BAD_BODIES = [
+    (b"", "the request has no body"),
+    (b"{", "not JSON"),
+    (b"\xff\xfe", "not JSON"),
+    (b"[]", "expected `object`"),
+    (b"null", "expected `object`"),
+    (b'{"a":' * 40 + b"1" + b"}" * 40, "nested deeper"),
+    (b"{}", "missing"),
+    (b'{"NetworkID": 7, "PoolID": 7}', "expected `str`"),
+    (b'{"NetworkID": "", "PoolID": ""}', ""),
+    (b'{"NetworkID": "../../etc", "EndpointID": "e", "PoolID": "../etc", "Address": ""}', ""),
+]
+
+
 @pytest.mark.parametrize("method", WITH_BODY)
-@pytest.mark.parametrize(
-    "body, words",
-    [
-        (b"", "the request has no body"),
-        (b"{", "not JSON"),
-        (b"\xff\xfe", "not JSON"),
-        (b"[]", "expected `object`"),
-        (b"null", "expected `object`"),
-        (b'{"a":' * 40 + b"1" + b"}" * 40, "nested deeper"),
-        (b"{}", "missing"),
-        (b'{"NetworkID": 7, "PoolID": 7}', "expected `str`"),
-        (b'{"NetworkID": "", "PoolID": ""}', ""),
-        (b'{"NetworkID": "../../etc", "EndpointID": "e", "PoolID": "../etc", "Address": ""}', ""),
-    ],
-    ids=["empty", "cut", "binary", "array", "null", "deep", "no keys", "wrong type", "empty ids", "odd ids"],
-)
-async def test_every_method_refuses_what_is_not_a_request_of_dockers(method, body, words):
+async def test_every_method_refuses_what_is_not_a_request_of_dockers(method):
     engine = await site()
-    before = len(engine.cluster.disk.batches)
-    answer = await engine.post(method, body)
-    if method == "IpamDriver.RequestPool" and words in ("missing", "expected `str`", ""):
-        assert answer["Pool"]  # each of its fields may be missing
-        return
-    if method == "IpamDriver.ReleasePool" and not words:
-        assert answer == {}  # pools are not kept
-        return
-    assert words in answer["Err"]
-    assert "\n" not in answer["Err"]
-    assert len(engine.cluster.disk.batches) == before
+    for body, words in BAD_BODIES:
+        before = len(engine.cluster.disk.batches)
+        answer = await engine.post(method, body)
+        if method == "IpamDriver.RequestPool" and words in ("missing", "expected `str`", ""):
+            assert answer["Pool"], body  # each of its fields may be missing
+        elif method == "IpamDriver.ReleasePool" and not words:
+            assert answer == {}, body  # pools are not kept
+        else:
+            assert words in answer["Err"], body
+            assert "\n" not in answer["Err"], body
+            assert len(engine.cluster.disk.batches) == before, body
 
 
 @pytest.mark.parametrize("method", [m for m in WITH_BODY if m.startswith("NetworkDriver")])

@@ -83,6 +83,7 @@ def test_every_kernel_takes_its_first_line(compiled):
     assert compiled.index(b"\n") <= 127  # BINPRM_BUF_SIZE was 128 before 5.1
 
 
+@pytest.mark.slow
 def test_it_imports_only_what_is_written_in_c():
     script = (
         "import sys; before = set(sys.modules); sys.path = [p for p in sys.path if p.endswith('lib-dynload')];"
@@ -100,11 +101,13 @@ def test_both_sides_know_the_same_constants():
     assert plugin.QUEUE == QUEUE
 
 
+@pytest.mark.slow
 def test_run_without_a_command_it_prints_its_version_first(executable):
     done = subprocess.run([executable], env={}, stdin=subprocess.DEVNULL, capture_output=True, check=True)
     assert done.stderr.decode().splitlines()[0] == f"CNI meshd plugin v{__version__}"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("ancestor", "is_own"), [("podman", True), ("sshd", False)])
 def test_a_socket_of_an_ancestor_is_the_containers_own_only_if_that_is_podman(tmp_path, ancestor, is_own):
     (tmp_path / ancestor).symlink_to("/bin/sh")
@@ -118,6 +121,7 @@ def test_a_socket_of_an_ancestor_is_the_containers_own_only_if_that_is_podman(tm
     assert done.stdout.decode().strip() == (str(inode) if is_own else "-")
 
 
+@pytest.mark.slow
 def test_version_needs_no_daemon_and_no_namespace(run):
     for asked in ("0.3.1", "1.1.0", "0.1.0"):
         status, told, _ = run(
@@ -127,6 +131,7 @@ def test_version_needs_no_daemon_and_no_namespace(run):
     assert run("VERSION", raw=b'{"cniVersion":1}')[1]["code"] == 6
 
 
+@pytest.mark.slow
 def test_a_runtime_that_has_gone_gets_a_status_and_no_traceback(executable):
     read, write = os.pipe()
     os.close(read)
@@ -140,6 +145,7 @@ def test_a_runtime_that_has_gone_gets_a_status_and_no_traceback(executable):
     assert (done.returncode, done.stderr) == (1, b"")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("command", "raw"),
     [("ADD", b""), ("DEL", b"{"), ("VERSION", b"[]"), ("GC", b"\xff\xfe"), ("ADD", b"[" * 200_000), ("DEL", b'{"a":1} x')],
@@ -151,12 +157,14 @@ def test_what_is_no_json_object_cannot_be_decoded(run, command, raw):
     assert told["cniVersion"] == "1.1.0"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
 def test_a_configuration_that_windows_saved_is_the_same(run, encoding):
     raw = '{"cniVersion": "0.4.0",\r\n "name": "blue"}'.encode(encoding)
     assert run("VERSION", raw=raw)[1]["cniVersion"] == "0.4.0"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("text", "place"),
     [
@@ -171,11 +179,13 @@ def test_a_configuration_that_is_no_json_is_named_with_the_place(run, text, plac
     assert place in run("ADD", raw=raw if b"\xf6" in raw else text.encode())[1]["details"]
 
 
+@pytest.mark.slow
 def test_input_without_end_is_an_error(run):
     status, told, _ = run("ADD", raw=b" " * (plugin.INPUT_MAX_BYTES + 1))
     assert (status, told["code"]) == (1, 5)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", ["", "add", "FOO"])
 def test_an_unknown_operation_names_the_known_ones(run, command):
     status, told, _ = run(command)
@@ -183,6 +193,7 @@ def test_an_unknown_operation_names_the_known_ones(run, command):
     assert "VERSION" in told["msg"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("command", "netns", "code"),
     [("ADD", None, 4), ("ADD", "", 4), ("ADD", "/nowhere", 3), ("ADD", "/proc/999999999/ns/net", 3),
@@ -196,11 +207,13 @@ def test_a_namespace_that_is_none_has_the_specifications_code(run, command, netn
     assert told["cniVersion"] == "1.0.0"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("path", ["cni.sock", 7, "/a\0b"])
 def test_a_socket_that_is_no_path_is_a_wrong_configuration(run, path):
     assert run("GC", {"socket": path})[1]["code"] == 7
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("command", "code"), [("GC", 11), ("STATUS", 51)])
 def test_without_a_daemon_it_says_so(run, command, code):
     status, told, _ = run(command)
@@ -231,6 +244,7 @@ def queue_of(tmp_path):
     return sorted((tmp_path / "run" / QUEUE).iterdir())
 
 
+@pytest.mark.slow
 def test_a_del_without_a_daemon_is_left_for_it_whole_and_only_for_it(run, tmp_path):
     for _ in range(2):
         assert run("DEL", CNI_NETNS="") == (0, None, "")
@@ -244,6 +258,7 @@ def test_a_del_without_a_daemon_is_left_for_it_whole_and_only_for_it(run, tmp_pa
     assert json.loads(call.config)["name"] == "blue"
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs root: a file is given away")
 def test_what_is_left_belongs_to_the_folders_owner(run, tmp_path):
     folder = tmp_path / "run" / QUEUE
@@ -253,6 +268,7 @@ def test_what_is_left_belongs_to_the_folders_owner(run, tmp_path):
     assert queue_of(tmp_path)[0].stat().st_uid == 12345
 
 
+@pytest.mark.slow
 def test_nothing_is_written_through_a_link(run, tmp_path):
     (tmp_path / "run").mkdir()
     (tmp_path / "elsewhere").mkdir()
@@ -302,6 +318,7 @@ def served(path: Path, answer: bytes):
 GOOD = b"HTTP/1.1 200 \r\n\r\n" + cnirecords.done()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "answer", [b"", b"HTTP/1.1 503 \r\n\r\n{}", GOOD[:-1], GOOD[:-6], b"HTTP/1.1 200 \r\n\r\n", b"\0" * 9]
 )
@@ -311,6 +328,7 @@ def test_a_del_that_gets_no_whole_answer_is_left_too(run, tmp_path, answer):
     assert len(queue_of(tmp_path)) == 1
 
 
+@pytest.mark.slow
 def test_one_connection_too_many_is_a_busy_daemon(run, tmp_path):
     """The daemon says so and hangs up, without reading what was asked."""
     path = tmp_path / "run" / "cni.sock"
@@ -332,6 +350,7 @@ def test_one_connection_too_many_is_a_busy_daemon(run, tmp_path):
     assert told["msg"].endswith(" is busy: too many concurrent requests")
 
 
+@pytest.mark.slow
 def test_an_error_of_the_daemon_is_told_as_it_is(run, tmp_path):
     refused = b"HTTP/1.1 200 \r\n\r\n" + cnirecords.refused(7, 'no network "blüe"\nhere', "create it")
     with served(tmp_path / "run" / "cni.sock", refused):
@@ -341,6 +360,7 @@ def test_an_error_of_the_daemon_is_told_as_it_is(run, tmp_path):
     assert not (tmp_path / "run" / QUEUE).exists()
 
 
+@pytest.mark.slow
 def test_a_large_list_for_gc_passes(run, tmp_path):
     kept = [{"containerID": f"{number:064x}", "ifname": "eth0"} for number in range(10_000)]
     with served(tmp_path / "run" / "cni.sock", GOOD) as asked:
@@ -430,6 +450,7 @@ def test_a_step_is_about_the_interface_that_an_answer_named_last(monkeypatch):
     assert [message[4:] for message in sent] == [plugin.number(index) for index in (0, 7, 7)]
 
 
+@pytest.mark.slow
 def test_a_socket_is_the_containers_own_where_a_process_with_its_id_holds_it(monkeypatch):
     monkeypatch.setenv("CNI_CONTAINERID", "c-own-sockets")
     with socket.create_server(("127.0.0.1", 0)) as held, socket.create_server(("127.0.0.1", 0)) as not_held:
@@ -451,6 +472,7 @@ def test_a_socket_is_the_containers_own_where_a_process_with_its_id_holds_it(mon
         monitor.communicate()
 
 
+@pytest.mark.slow
 def test_another_python_runs_the_text(executable, tmp_path):
     other = tmp_path / "other"
     changed = re.sub(rb"MAGIC_NUMBER == b'.*?'", b"MAGIC_NUMBER == b'other'", executable.read_bytes())
@@ -463,6 +485,7 @@ def test_another_python_runs_the_text(executable, tmp_path):
     assert json.loads(done.stdout)["supportedVersions"] == list(VERSIONS)
 
 
+@pytest.mark.slow
 def test_this_python_can_run_it_too(executable):
     argument = executable.read_text(errors="replace").partition("\n")[0].partition(" ")[2]
     done = subprocess.run(

@@ -37,6 +37,7 @@ def on_terminal(daemon, command, typed, **redirected):
     return status, screen.decode(), daemon.asked()[-1].startswith("POST")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("command", "typed", "agreed"),
     [("leave", "Y\n", True), ("leave", "\x04", False), ("forget host1 --fenced", "\n", False)],
@@ -48,6 +49,7 @@ def test_on_a_terminal_only_yes_continues(daemon, command, typed, agreed):
     assert ("nothing was changed" in screen) != agreed
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("command", "redirected"),
     [("leave --yes", ()), ("-o json leave", ()), ("leave", ("stdin",)), ("leave", ("stdout",))],
@@ -59,6 +61,7 @@ def test_a_script_is_not_asked(daemon, command, redirected):
     assert (status, changed, "Continue?" in screen, "web" in screen) == (0, True, False, True)
 
 
+@pytest.mark.slow
 def test_a_host_without_endpoints_leaves_without_a_question(daemon):
     daemon.answers["GET /v1/endpoints"] = (200, [])
     status, screen, changed = on_terminal(daemon, "leave", "n\n")

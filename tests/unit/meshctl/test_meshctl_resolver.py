@@ -36,6 +36,7 @@ def test_where_no_server_answers_everywhere_the_daemons_own_is_asked():
     assert MESHD in NAME_SERVERS
 
 
+@pytest.mark.slow
 def test_the_command_alone_reads_the_other_file():
     script = (
         "import sys; from meshctl.namespaces.process import Child, signals_held\n"

@@ -170,6 +170,7 @@ def test_news_is_everywhere_before_any_timer_fires(net):
     assert all(node.store.get(Kind.HOST, bytes([9]) * 16) for node in net.nodes.values())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("way", ["written here", "in a datagram", "by stream"])
 def test_what_comes_together_goes_on_together(way):
     net = Net(*"abcdefghijklmnop")  # more hosts than a neighbourhood

@@ -91,6 +91,7 @@ def raw_item(item: Item) -> list:
 
 
 # --- what goes in comes out -------------------------------------------------------------------------------
+@pytest.mark.hypothesis
 @pytest.mark.parametrize("shape", MESSAGE_TYPES, ids=lambda shape: shape.__name__)
 def test_every_message_type_comes_back_as_it_was_sent(shape):
     @settings(max_examples=settings.default.max_examples // 3)  # most types have two or three plain fields

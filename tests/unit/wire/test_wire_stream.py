@@ -217,6 +217,7 @@ def test_every_bit_flip_in_a_record_is_refused_or_never_completes():
     assert seen == {"bad-tag", "record-length"}
 
 
+@pytest.mark.slow
 def test_every_bit_flip_in_a_greeting_is_refused():
     for bit in range(8 * GREETING_BYTES):
         p = pair()

@@ -159,6 +159,7 @@ def test_a_daemon_that_knows_other_process_ids_is_given_none(daemon, meshctl, pa
     assert pair.addresses() == {"10.1.0.2/20"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seen", [True, False])
 def test_process_ids_are_the_daemons_where_both_are_in_one_pid_namespace(daemon, seen):
     command = [
@@ -192,6 +193,7 @@ def test_ipv6_addresses_are_usable_at_once(daemon, meshctl, pair):
     assert [r["scope"] for r in pair.inner("route", "show", "192.0.2.0/24")] == ["link"]
 
 
+@pytest.mark.slow
 def test_the_daemon_is_told_which_namespace_it_is_and_what_is_wanted(daemon, meshctl, pair):
     daemon.answers["POST /v1/endpoints"] = (201, pair.endpoint(ifname="net1"))
     path = f"/run/netns/{pair.netns}"

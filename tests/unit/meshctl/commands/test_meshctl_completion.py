@@ -17,6 +17,7 @@ printf '%s\\n' "${{COMPREPLY[@]}}"
 """
 
 
+@pytest.mark.slow
 def test_bash_completes() -> None:
     script = ASK.format(words="meshctl network create -d mac", at=4)
     done = subprocess.run(

@@ -97,6 +97,7 @@ def test_what_cannot_be_written_or_served_is_said(cluster, meshctl, tmp_path):
     assert "cannot listen on 192.0.2.1 port 80: " in taken.stderr
 
 
+@pytest.mark.slow
 def test_it_is_served_to_whoever_has_the_url_until_ctrl_c(cluster):
     command = [sys.executable, "-m", "meshctl", "--socket", str(cluster.path), "map", "--serve"]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as running:

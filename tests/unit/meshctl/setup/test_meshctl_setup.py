@@ -220,6 +220,7 @@ def test_a_directory_that_cannot_be_made_is_one_line(meshctl, tmp_path):
     )
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs root: it becomes another user")
 @pytest.mark.parametrize("mode", [0o755, 0o750])
 def test_a_directory_of_another_user_s_is_one_line_with_the_remedy(open_directory, opened, mode):
