@@ -39,6 +39,12 @@ from tests.support.sockets import Server, ask
 
 TRIPS_PORT = "7777"  # trips.c
 WAIT_S = 120.0
+PLAIN_NAT = """\
+table ip plain {{
+    chain pre {{ type nat hook prerouting priority dstnat; tcp dport {port} dnat to {backend}:8000; }}
+    chain post {{ type nat hook postrouting priority srcnat; ip daddr {backend} masquerade; }}
+}}
+"""
 HANG = "table ip hang { chain input { type filter hook input priority 0; tcp dport 8000 drop; }; }"
 HAPROXY = """\
 global
@@ -231,14 +237,62 @@ def used_s(servers):
     return children.ru_utime + children.ru_stime + cpu_us(servers) / 1e6
 
 
-def request_rates(ns, url, flags, servers):
-    """Return the requests per second of wall time, and per second of CPU time of wrk and the servers."""
-    command, begun = ["ip", "netns", "exec", ns, "wrk", "-t1", "-c32", "-d1s", *flags, url], used_s(servers)
+def run_wrk(ns, url, flags):
+    """Return the number of requests, and their rate."""
+    command = ["ip", "netns", "exec", ns, "wrk", "-t1", "-c32", *flags, url]
     output = subprocess.run(command, capture_output=True, text=True, check=True).stdout
     if "errors" in output or "Non-2xx" in output:
         print(output)
-    requests = int(re.search(r"(\d+) requests in", output)[1])
-    return float(re.search(r"Requests/sec:\s+(\S+)", output)[1]), requests / (used_s(servers) - begun)
+    return int(re.search(r"(\d+) requests in", output)[1]), float(
+        re.search(r"Requests/sec:\s+(\S+)", output)[1]
+    )
+
+
+def request_rates(ns, url, flags, servers):
+    """Return the requests per second of wall time, and per second of CPU time of wrk and the servers."""
+    begun = used_s(servers)
+    requests, rate = run_wrk(ns, url, ("-d1s", *flags))
+    return rate, requests / (used_s(servers) - begun)
+
+
+@contextmanager
+def own_cpu(site, proxy, others):
+    """Give the first host a CPU of its own, as on a real machine. Yields that CPU's number.
+
+    A veth hands each packet to its receiver on the sender's CPU, unless receive packet steering names another.
+    """
+    allowed = os.sched_getaffinity(0)
+    rest, cpu = sorted(allowed)[:2]
+
+    def place(host_cpus, other_cpus, host_mask, lan_mask):
+        os.sched_setaffinity(proxy.pid, host_cpus)
+        for pid in (0, *(each.pid for each in others)):
+            os.sched_setaffinity(pid, other_cpus)
+        for ns, device, mask in ((site.hosts[0].ns, "eth0", host_mask), (site.lab.lan, "p1", lan_mask)):
+            script = (
+                f"for queue in /sys/class/net/{device}/queues/rx-*; do echo {mask:x} > $queue/rps_cpus; done"
+            )
+            wires.ip("netns", "exec", ns, "sh", "-ec", script)
+
+    place({cpu}, {rest}, 1 << cpu, 1 << rest)
+    try:
+        yield cpu
+    finally:
+        place(allowed, allowed, 0, 0)
+
+
+def requests_per_busy_second(cpu, ns, url):
+    """Return the requests on open connections for each second in which that CPU was busy."""
+
+    def busy_s():
+        line = next(
+            line for line in Path("/proc/stat").read_text().splitlines() if line.startswith(f"cpu{cpu} ")
+        )
+        idle, waiting, _, _, stolen = map(int, line.split()[4:9])
+        return time.monotonic() - (idle + waiting + stolen) / os.sysconf("SC_CLK_TCK")
+
+    begun = busy_s()
+    return run_wrk(ns, url, ("-d2s",))[0] / (busy_s() - begun)
 
 
 def trip_rate(program, way, proxy):
@@ -260,10 +314,8 @@ def published(stack, options):
     site = Site(stack, 2)
     site.network("proxied", "--host-access")
     site.attach(site.hosts[0], network="proxied")  # gives the host its own address there, for HAProxy
-    for ns in (
-        site.lab.lan,
-        site.hosts[0].ns,
-    ):  # or closed connections use up wrk's and HAProxy's source ports
+    # Otherwise closed connections use up wrk's and HAProxy's source ports.
+    for ns in (site.lab.lan, site.hosts[0].ns):
         wires.set_sysctls(ns, {"ipv4/tcp_max_tw_buckets": "1000"})
     for number, where in ((1, "another host"), (0, "the called host")):
         print(f"The backend is on {where}:")
@@ -281,14 +333,18 @@ def compare_with_haproxy(stack, site, number, rounds):
         return stack.enter_context(haproxy(ns, path, mode=mode, port=port, action=action))
 
     servers = [start(end.ns, "http", 8000, "http-request return status 200") for end in (ours, theirs)]
-    servers.append(start(entry.ns, "tcp", their_http, f"server web {theirs.ip}:8000"))
+    http_proxy = start(entry.ns, "tcp", their_http, f"server web {theirs.ip}:8000")
     proxy = start(entry.ns, "tcp", their_trips, f"server web {theirs.ip}:{TRIPS_PORT}")
     site.create(app, app, "80:8000", TRIPS_PORT, published=[f"{our_http}:80", f"{our_trips}:{TRIPS_PORT}"])
     site.wait_ready(app, 1)
     urls = [(lan, f"http://{entry.address}:{port}/") for port in (our_http, their_http)]
-    if site.hosts[number] is not entry:
-        # The client and the backend share the CPUs with the balancer. No balancer can beat a direct call.
-        urls.append((entry.ns, f"http://{theirs.ip}:8000/"))
+    if remote := site.hosts[number] is not entry:
+        # The least that a balancer can do is one DNAT rule, which hides the client's address. It needs a backend
+        # of its own, or its connections would collide with HAProxy's closed ones.
+        plain = site.attach(site.hosts[number], network="proxied")
+        servers.append(start(plain.ns, "http", 8000, "http-request return status 200"))
+        wires.ip("netns", "exec", entry.ns, "nft", PLAIN_NAT.format(port=8079, backend=plain.ip))
+        urls.append((lan, f"http://{entry.address}:8079/"))
     program, target = trips_program(site.folder), "at least 1.5"
     ways = [
         f"{lan},{end.ns},{end.ip},{entry.address},{port}"
@@ -296,12 +352,19 @@ def compare_with_haproxy(stack, site, number, rounds):
     ]
     for mode in netfilter_modes(site):
         for what, flags in (("open connections", ()), ("a connection each", ("-H", "Connection: close"))):
-            rates = [[request_rates(*url, flags, servers) for url in urls] for _ in range(rounds)]
+            rates = [
+                [request_rates(*url, flags, [*servers, http_proxy]) for url in urls] for _ in range(rounds)
+            ]
             for at, unit in enumerate(("/s", "/CPU s")):
-                mine, proxied, *direct = zip(*([rate[at] for rate in each] for each in rates), strict=True)
+                mine, proxied, *limit = zip(*([rate[at] for rate in each] for each in rates), strict=True)
                 print_ratio(f"requests, {what}, br_netfilter {mode}", mine, proxied, unit, target)
-                for each in direct:
-                    print_ratio("  the limit: the entry host calls the backend", each, proxied, unit, "none")
+                for each in limit:
+                    print_ratio("  the limit: a single DNAT rule", each, proxied, unit, "none")
+        if remote and len(os.sched_getaffinity(0)) > 1:
+            with own_cpu(site, http_proxy, servers) as cpu:
+                rates = [[requests_per_busy_second(cpu, *url) for url in urls[:2]] for _ in range(rounds)]
+            what = f"requests by the called host's own CPU, br_netfilter {mode}"
+            print_ratio(what, *zip(*rates, strict=True), "/CPU s", target)
         rates = [[trip_rate(program, way, proxy) for way in ways] for _ in range(rounds)]
         mine, proxied = zip(*rates, strict=True)
         print_ratio(f"round trips of a minimal client, br_netfilter {mode}", mine, proxied, "/CPU s", target)
