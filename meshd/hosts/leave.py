@@ -208,6 +208,9 @@ async def forget(cluster: Cluster, request: ForgetRequest) -> tuple[Member, list
     if member.id == cluster.me:
         raise Conflict("a host cannot forget itself", "meshctl leave")
     if member.id in cluster.forgotten:
+        # A forgotten host that runs again for a moment refutes that it left, and later counts as failed.
+        if member.state == "failed" and request.fenced:
+            await cluster.commit([member.item(Rank.LEFT)])
         return member, transferred(cluster, member.id)
     if member.state in ("alive", "suspect"):
         hint = "to remove a running host, run on it: meshctl leave"

@@ -1,6 +1,7 @@
 """The systemctl commands that `meshctl status` prints are executed on booted hosts."""
 
 import json
+import re
 from collections.abc import Iterator
 
 import pytest
@@ -65,3 +66,12 @@ def test_a_forgotten_host_rejoins_with_a_new_identity(lan: BootedLan) -> None:
     assert isinstance(after, dict)
     assert after["host"]["id"] != before["host"]["id"]
     traffic_flows(first, second)
+
+    def well() -> bool:
+        """If host2's former identity refuted that it had left, `status` asks to forget it again."""
+        printed = status(first)
+        for command in re.findall(r"meshctl forget \S+ --fenced", printed):
+            first.sh(command)
+        return "all is well" in printed
+
+    wait_for("all to be well", well, 90)

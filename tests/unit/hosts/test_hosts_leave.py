@@ -139,6 +139,25 @@ async def test_a_forgotten_hosts_blocks_go_to_the_nearest_ancestor_whoever_asks(
     ].id == two.me  # a second time, by id, is no error
 
 
+async def test_a_forgotten_host_that_returned_and_failed_again_can_be_forgotten_again():
+    """Until then it counts as a failed member, for which every takeover waits."""
+    world = World(2)
+    network = await blue(world)
+    one, two = world.hosts
+    total = free_at(one, network) + free_at(two, network)
+    fail(world, 1)
+    await forget(one, ForgetRequest("host2", fenced=True))
+    left = one.members[two.me].item(Rank.LEFT)
+    later = Version(left.version.incarnation + 1, Rank.FAILED, left.version.writer)
+    one.take(Item(Kind.MEMBER, two.me, later, left.body))
+    await forget(one, ForgetRequest("host2"))
+    assert one.members[two.me].state == "failed", "only --fenced says that the host is off"
+    await forget(one, ForgetRequest("host2", fenced=True))
+    assert one.members[two.me].state == "left"
+    await take_over(one)
+    assert free_at(one, network) == total
+
+
 async def test_blocks_that_were_taken_over_go_back_once_the_forget_is_withdrawn():
     world = World(2)
     network = await blue(world)
