@@ -12,9 +12,10 @@ from meshctl.lab.ping import ping
 from tests.lab import dnssite, wireguard
 from tests.lab.commands.breakages import BREAKAGES, REMEDIES, WARNINGS, iptables, nft, restored
 from tests.lab.commands.site import Site
+from tests.lab.labtools import long_except
 from tests.support.alerts import page
 
-QUICK = ("route via nobody", "far port", "input", "exit node", "loss")
+QUICK = ("route via nobody", "input", "loss")
 
 
 @pytest.fixture(scope="module")
@@ -26,9 +27,7 @@ def site(lab3):
         yield made
 
 
-@pytest.mark.parametrize(
-    "name", [pytest.param(name, marks=() if name in QUICK else pytest.mark.long) for name in BREAKAGES]
-)
+@pytest.mark.parametrize("name", long_except(BREAKAGES, *QUICK))
 def test_the_cause_is_named_and_traffic_flows_after_the_remedy(site, name):
     case = BREAKAGES[name]
     wait_for("the path works", 40, lambda: site.flows(case.trace))
