@@ -10,11 +10,10 @@ from ipaddress import ip_address, ip_network
 from typing import Literal, NamedTuple
 
 from meshd import shell
+from meshd.diagnose import ownrules
 from meshd.diagnose.facts import Device, End, Route, Rule, Seen, Step, Survey
 from meshd.monitor.local import conntrack_limit
-from meshd.plan.names import MARK
 
-OWN_TABLE = re.compile(rf" of table \w+ {MARK}([-_]\w+)*$")
 IPTABLES_CHAIN = re.compile(r"[A-Z][\w-]*|ufw6?-.*")
 IPTABLES_TABLES = ("filter", "raw", "mangle", "nat", "security")
 MAIN_TABLE = 254
@@ -91,13 +90,13 @@ class Traffic(NamedTuple):
 
 def dropped(place: Place, seen: Seen, what: str, traffic: Traffic) -> Iterator[Step]:
     """Name the nftables rule that dropped a probe."""
-    if not seen.dropped:
+    if not seen.dropped or ownrules.ROUTINE.search(seen.dropped):
+        return
+    if ownrules.OWN_TABLE.search(seen.dropped):
+        why, remedy = ownrules.explain(seen.dropped)
+        yield place.fault("firewall", f"meshd on {place} drops {what}: {why} ({seen.dropped})", hint=remedy)
         return
     detail = f"{place} drops {what}: {seen.dropped}"
-    if OWN_TABLE.search(seen.dropped):
-        remedy = "meshd itself keeps these apart: see who reaches whom in docs/networks.md"
-        yield Step("firewall", "wrong", detail, place.host, remedy)
-        return
     policy = seen.dropped.startswith("policy ")
     hint = (
         f"accept {traffic.label} in that chain"
@@ -105,6 +104,17 @@ def dropped(place: Place, seen: Seen, what: str, traffic: Traffic) -> Iterator[S
         else f"delete that rule, or accept {traffic.label} before it"
     )
     yield place.fault_line("firewall", detail, _accept(seen.dropped_by, traffic), hint)
+
+
+def banned(place: Place, seen: Seen, what: str, direction: Literal["from", "to"]) -> Iterator[Step]:
+    """Name a rule that drops packets for the other host's address alone. Opening one port would not do."""
+    stage, field, index = ("arrives", "saddr", 0) if direction == "from" else ("sent", "daddr", 1)
+    by_address = field in seen.dropped and not re.search(r"[sd]port |!=", seen.dropped)
+    if by_address and stage in seen.headers and not ownrules.OWN_TABLE.search(seen.dropped):
+        address = str(seen.headers[stage][index])
+        hint = f"lift the ban on {address} (in fail2ban, for example), or accept that address before the rule"
+        command = _accept(seen.dropped_by, Traffic.of(direction, address))
+        yield place.fault_line("firewall", f"{place} drops {what}: {seen.dropped}", command, hint)
 
 
 def changed(place: Place, seen: Seen, what: str, traffic: Traffic, *also: str) -> Iterator[Step]:
@@ -153,6 +163,7 @@ def legacy(place: Place, survey: Survey, what: str, traffic: Traffic, *skipped: 
     for rule in [rule for rule in survey.legacy if rule.chain not in skipped][:1]:
         which = f"rule {rule.handle}" if rule.handle else "the policy"
         detail = f"{place} drops {what}: {which} of chain {rule.chain} in table {rule.table} of {rule.family}"
+        detail += " is the likely cause, because its counter rose while the probes were sent"
         yield place.fault_line("firewall", detail, _accept(rule, traffic), f"accept {traffic.label} there")
 
 

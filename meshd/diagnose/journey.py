@@ -14,18 +14,14 @@ from collections.abc import Iterable, Iterator
 from ipaddress import ip_address, ip_network
 
 from meshd import shell
-from meshd.diagnose import causes
+from meshd.diagnose import causes, ownrules
 from meshd.diagnose.causes import Place, Traffic
 from meshd.diagnose.facts import Device, End, Path, Route, Seen, Step, Survey, Underlay
-from meshd.plan.names import MARK
 
 LOST = "last seen"
 """The name of the diagnosis step that says where the probes disappeared when the cause is unknown."""
 
 DNS_PORT = 53
-# If no resolver can be reached, meshd tells the container so with an ICMP error. It produces that error by
-# having this chain reject a copy of the query (dns/redirect.py), so a drop there is never the fault.
-UNREACHABLE_CHAIN = f"chain m_host of table inet {MARK}_names"
 NOT_OUTPUT, NOT_INPUT = ("INPUT", "FORWARD", "PREROUTING"), ("OUTPUT", "FORWARD", "POSTROUTING")
 UNDERLAY = "its interface to the other hosts"
 SOURCE_NAT = ("snat", "masquerade")
@@ -259,8 +255,9 @@ class _Journey:
         asked = [(route.gateway or route.destination)] if route is not None else arp.unresolved
         if hop not in asked:
             detail = (
-                f"{place} does not send to {self.receiver.ip} directly, but asks in vain for the MAC of "
-                f"{asked[0]}: it has a wrong route via that address"
+                f"{place} sends nothing to {self.receiver.ip}, and asks in vain for the MAC of {asked[0]}: "
+                "either it has a wrong route via that address, "
+                "or that is other traffic and its firewall drops these packets"
             )
             yield look_inside(self.path, self.sender, detail)
         elif hop == path.gateway:
@@ -299,28 +296,28 @@ class _Journey:
         if device.root_qdisc not in ("", "noqueue") and sender.id not in path.inside:
             suspect = f"its {device.name} has the tc qdisc {device.root_qdisc}, which may drop packets"
         elif path.reply is not None and path.reply.full is False:
-            suspect = f"it answers small pings, so a firewall or tc filter in {name} drops large packets"
+            suspect = f"it answers small pings, so a firewall or tc filter in {name} may drop large packets"
         elif path.reply is not None and path.reply.answer == "refused":
-            suspect = f"a firewall rule in {name} rejects port {path.port}"
+            suspect = f"the connection is refused, so probably a rule in {name} rejects port {path.port}"
         elif path.reply is not None and path.reply.other and path.port:
             suspect = (
-                f"it answers pings, so a firewall in {name} drops TCP port {path.port}, "
-                "or the service's backlog is full"
+                f"it answers pings, so probably a firewall in {name} drops TCP port {path.port}, "
+                "a NAT rule there diverts it, or the service's backlog is full"
             )
         elif path.reply is not None and path.reply.other:
             suspect = (
-                "it answers TCP, so it ignores pings (icmp_echo_ignore_all), "
+                "it answers TCP, so probably it ignores pings (icmp_echo_ignore_all), "
                 f"or a firewall in {name} drops ICMP"
             )
         elif path.of(sender).answer in ("answered", "refused"):
             suspect = (
                 "it answers its own host, "
-                f"so a firewall rule or a route in {name} singles out {self.receiver.ip}"
+                f"so probably a firewall rule or a route in {name} singles out {self.receiver.ip}"
             )
         else:
             suspect = (
-                f"a firewall, tc filter or IPsec policy in {name} drops them or their answers, "
-                f"or {name} has no route back"
+                f"a firewall, tc filter or IPsec policy in {name} may drop them or their answers, "
+                f"or {name} may have no route back"
             )
         detail = f"packets from {self.receiver.name} reach {name}, but {name} sends no answer: {suspect}"
         yield look_inside(self.path, sender, detail)
@@ -404,6 +401,7 @@ class _Journey:
         """Follow UDP packets between the hosts. ``route`` is their route's key in Survey.routes, or ""."""
         path, near, far, port = self.path, self.near, self.far, traffic.label
         left, came = path.seen(self.sender, flow), path.seen(self.receiver, flow)
+        yield from causes.banned(near, left, what, "to")
         yield from causes.dropped(near, left, what, traffic)
         if not came.stages or "port_in" in self.left.stages - self.came.stages:
             yield from causes.changed(near, left, what, traffic)
@@ -418,8 +416,9 @@ class _Journey:
             )
         if "taken" not in came.stages:
             yield from causes.source_nat(near, left, what)
-        if causes.OWN_TABLE.search(came.dropped):
+        if ownrules.OWN_TABLE.search(came.dropped):
             yield from self._strange_source(left, came, traffic)
+        yield from causes.banned(far, came, what, "from")
         yield from causes.dropped(far, came, what, traffic)
         yield from causes.changed(far, came, what, traffic)
         if "port_in" not in self.came.stages and not flow.startswith("gossip"):
@@ -510,9 +509,10 @@ class _Journey:
             return
         remedy = f"give the machine with the MAC {seen_mac} another address"
         if surveyed or "taken" in self.path.seen(self.sender, f"gossip_{_OTHER[self.direction]}").stages:
-            yield Step(
-                "neighbour", "wrong", f"{detail}: another machine uses the same address", near.host, remedy
+            detail += (
+                ": probably another machine uses the same address; a stale entry or proxy ARP looks alike"
             )
+            yield Step("neighbour", "wrong", detail, near.host, remedy)
         else:  # the MACs can also differ because of a bond, a bridge or proxy ARP
             detail += f": another machine may use the same address, or else no daemon answers on {far}"
             yield Step(
@@ -582,12 +582,12 @@ class _Journey:
         yield from self._out_of_container()
         route = survey.routes.get("out")
         forwarded = route is None or route.kind != "local"
-        if forwarded:
+        if forwarded and self.path.routed:  # the host does not route the packets of a macvlan or ipvlan
             yield from _not_forwarding(near, survey, survey.devices.get("bridge"), self.sender, what)
             if route is not None and route.kind == "none":
                 yield from causes.link_down(near, survey.devices.get("underlay"), UNDERLAY)
             yield from causes.no_route(near, route)
-        if seen.change == "notrack" and causes.OWN_TABLE.search(seen.dropped):
+        if seen.change == "notrack" and ownrules.OWN_TABLE.search(seen.dropped):
             # Blame the notrack rule: meshd drops untracked packets because it cannot masquerade them.
             yield from causes.changed(near, seen, what, self.traffic, "notrack")
         yield from causes.dropped(near, seen, what, self.traffic)
@@ -641,8 +641,11 @@ class _Journey:
         yield from causes.misrouted(near, route)
         if route.neighbour == "failed":
             detail = f"{target} does not answer {Traffic.resolution(target).label} on {near}'s {route.device}"
-            yield Step("neighbour", "wrong", f"{detail}: no machine has the address, or it is off", near.host,
-                       "check the address, and start or connect that machine")  # fmt: skip
+            detail += (
+                ": no machine has the address, that machine is off, or the LAN does not pass the request"
+            )
+            remedy = "check the address, and start or connect that machine"
+            yield Step("neighbour", "wrong", detail, near.host, remedy)
         if self.path.reply is not None and self.path.reply.answer == "refused":
             return
         way = causes.way(route)
@@ -674,8 +677,7 @@ class _Journey:
             yield from causes.misrouted(place, inside.routes.get("out"))
             yield from causes.traffic_control(place, [device], what)
         yield from causes.changed(host, seen, what, traffic, "notrack")
-        if not seen.dropped.endswith(UNREACHABLE_CHAIN):
-            yield from causes.dropped(host, seen, what, traffic)
+        yield from causes.dropped(host, seen, what, traffic)
         if "arrives" in seen.stages and not seen.stages & {"leaves", "taken"}:
             if not path.udp:  # UDP probes here are DNS queries, which the host answers and never forwards
                 yield from _not_forwarding(
@@ -699,9 +701,14 @@ class _Journey:
         """Follow the DNS queries that the host relays to its own resolvers."""
         host, survey, what = self.near, self.here, "the queries that meshd relays"
         left, came = (self.path.seen(self.sender, flow) for flow in ("relay_out", "relay_back"))
+        # If the container addressed the upstream resolver itself, its answers were counted as "back_bare".
+        if not came.stages and "arrives" in (back := self.path.seen(self.sender, "back_bare")).stages:
+            came = back
         queries, answers = Traffic.udp(DNS_PORT), Traffic("DNS answers", "udp sport 53", "-p udp --sport 53")
+        route = survey.routes.get("relay")
+        if not came.stages:
+            yield from causes.no_route(host, route)
         if "sent" not in left.stages:
-            yield from causes.no_route(host, survey.routes.get("relay"))
             return
         yield from causes.dropped(host, left, what, queries)
         yield from causes.dropped(host, came, f"the answers to {what}", answers)
@@ -713,10 +720,11 @@ class _Journey:
             yield from causes.changed(host, left, what, queries)
             yield from causes.source_nat(host, left, what)
             server = left.headers["leaves"][1]
-            detail = (
-                f"{host} relays the queries to the resolver {server}, and no answer comes back: "
-                f"that resolver is down, or the network beyond {host} drops UDP 53"
-            )
+            detail = f"{host} relays the queries to the resolver {server}, and no answer comes back: "
+            detail += "that resolver is down, or gets no answer from its own upstream servers"
+            if not ip_address(server).is_loopback:
+                yield from causes.misrouted(host, route if route and route.kind != "local" else None)
+                detail += f", or the network beyond {host} blocks UDP 53"
             remedy = (
                 f"repair {server}, or name another resolver in {host}'s /etc/resolv.conf or [dns] upstream"
             )

@@ -2,6 +2,7 @@
 
 import msgspec
 
+from meshd import shell
 from meshd.diagnose import trace
 from meshd.diagnose.facts import End, Step, Verdict
 from meshd.diagnose.journey import DNS_PORT
@@ -13,7 +14,7 @@ from meshd.runtime.cluster import Cluster
 
 RESULTS = {
     "unknown": "does not know the name",
-    "failed": "reports an error",
+    "failed": "answers with an error such as SERVFAIL or REFUSED",
     "refused": "refuses the query",
     "silent": "does not answer",
     "unreachable": "cannot be reached",
@@ -26,12 +27,11 @@ async def diagnose(cluster: Cluster, request: TraceRequest, lookup: Lookup) -> V
     symptom = f"{source.name} cannot resolve {lookup.name}"
     result = f"its resolver {resolver} {RESULTS[lookup.answer]}"
     faults: list[Step] = []
+    relayed = source.host == cluster.me.hex() and not lookup.name.endswith(DOMAIN)
+    upstream = cluster.part(Resolver).upstream_for(resolver) if relayed else ()
     if lookup.answer != "unknown":
         queries = msgspec.structs.replace(request, port=DNS_PORT, udp=True)
         target, to = End(f"its resolver {resolver}", resolver), [(each, NAME_PORT) for each in NAME_SERVERS]
-        relayed = source.host == cluster.me.hex() and not lookup.name.endswith(DOMAIN)
-        servers = [each for each in cluster.part(Resolver).redirected if relayed and each not in NAME_SERVERS]
-        upstream = sorted(servers, key=lambda each: each != resolver)
         faults = await trace.translated_faults(cluster, queries, source, target, to, upstream)
     if faults:
         step = msgspec.structs.replace(faults[0], detail=f"{symptom}: {faults[0].detail}")
@@ -50,5 +50,13 @@ async def diagnose(cluster: Cluster, request: TraceRequest, lookup: Lookup) -> V
         detail = f"{symptom}; the cause is unknown: {result}"
         if resolver not in NAME_SERVERS:
             detail += f", and meshd's name server {NAME_SERVERS[0]} {RESULTS[lookup.direct]}"
-        step = Step("name", "wrong", detail, source.host_name, f"on {source.host_name}: meshctl doctor")
+        remedy = f"on {source.host_name}: meshctl doctor"
+        if upstream:
+            detail += (
+                f"; meshd relays such names to {', '.join(upstream)}, so either that resolver fails, "
+                "or the container's network may not reach it"
+            )
+            test = shell.command("dig", f"@{upstream[0]}", lookup.name)
+            remedy = f"test that resolver from {source.host_name}: {test}"
+        step = Step("name", "wrong", detail, source.host_name, remedy)
     return Verdict(False, step.detail, step.remedy, [step])

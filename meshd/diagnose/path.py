@@ -328,7 +328,7 @@ def _probes(path: Path) -> Iterator[Step]:
     else:
         yield from journey.follow_outside(path)
     if path.reply is not None and path.reply.answer == "unreachable" and source.id not in path.inside:
-        what = f"{source.name} has no route to {target.ip}"
+        what = f"{source.name} has no route to {target.ip}, or a router reports that it has none"
         yield Step("route", "wrong", what, source.host_name, f"look at the routes in {source.name}: ip route")
 
 
@@ -453,6 +453,7 @@ def _service(path: Path) -> Iterator[Step]:
             f"a service listens on {path.service} of {end.name}, but a firewall or NAT rule in {end.name} "
             f"rejects {path.source.name}"
         )
+        what += "" if path.routed else ", or a firewall on the LAN does"
         yield journey.look_inside(path, end, what)
     elif path.port and answer == "refused" and not end.id:
         what = (
@@ -467,12 +468,17 @@ def _service(path: Path) -> Iterator[Step]:
         if listeners:
             what += f" at {end.ip}: the service listens only on {', '.join(listeners)}"
         elif listeners is None:
-            what += (
-                f" at {end.ip}: the service is not running, listens only on another address such as "
-                "127.0.0.1, or is behind a firewall that resets connections"
+            what = (
+                f"connections to {path.service} of {end.name} are refused, and {end.name} was not inspected: "
+                "the service may be stopped, or listen only on another port or address such as 127.0.0.1, "
+                "or a firewall or NAT rule may reject or redirect them"
             )
-            if reply is not None:
-                remedy += f"; if it runs, look inside {end.name} {journey.trace_there(path, end)}"
+            how = (
+                journey.trace_there(path, end)
+                if path.source.id != end.id
+                else "with ss -ltn and nft list ruleset"
+            )
+            remedy = f"look inside {end.name} {how}; if nothing listens, {remedy}"
         yield Step("port", "wrong", what, end.host_name, remedy)
     elif reply is None and answer in ("silent", "unreachable"):
         remedy = (
@@ -483,8 +489,8 @@ def _service(path: Path) -> Iterator[Step]:
         yield from causes.past_bridge(Place(end.host_name), route, bridge, path.subnet, path.network)
         what = f"{end.name} does not answer its own host"
         if path.port and answer == "silent":
-            what += f": a firewall in {end.name} or on {end.host_name} drops {path.service}"
-            what += ", or its backlog is full"
+            what += f": a firewall in {end.name} or on {end.host_name} may drop {path.service}"
+            what += ", or its backlog may be full"
         yield Step("answer", "wrong", what, end.host_name, remedy)
     elif path.of(end).answer == "answered":
         yield Step("answer", "ok", f"{end.name} answers its own host", end.host_name)

@@ -16,6 +16,7 @@ from meshd.diagnose.evidence import Question, decode
 from meshd.diagnose.facts import HexId, Silence
 from meshd.errors import BadRequest, MeshdError
 from meshd.hosts import queries
+from meshd.kernel.firewall.packetwatch import PROBE_PORT
 from meshd.model import HostId
 from meshd.runtime.cluster import Cluster
 
@@ -67,6 +68,8 @@ class Hosts:
                     await one(host)
                 elif closed is None and host not in self.through and isinstance(error, queries.Unanswered):
                     self.silent[host] = _hung(self._cluster, bytes.fromhex(host))
+                elif closed is not None and closed.timed_out:
+                    self.silent[host] = await _only_port_blocked(self._cluster, bytes.fromhex(host)) or closed
                 else:
                     self.silent[host] = closed or Silence(error.what, error.hint)
 
@@ -117,22 +120,46 @@ async def _closed(cluster: Cluster, host: HostId) -> Silence | None:
     address, name = cluster.node.address_of(host), cluster.host_name(host)
     if address is None or host == cluster.me:
         return None
-    family = trio.socket.AF_INET6 if ":" in address.host else trio.socket.AF_INET
+    back = shell.meshctl("ping", cluster.host_name(cluster.me))
     try:
-        with trio.fail_after(CONNECT_S), trio.socket.socket(family) as sock:
-            await sock.connect((address.host, address.port))
+        await _connect(address.host, address.port)
     except ConnectionRefusedError:
-        return Silence(
-            f"no daemon runs on {name}: {address} refuses", f"on {name}: systemctl start meshd", True
-        )
+        why = f"{address} refuses connections: either no daemon runs on {name}, or a firewall rejects them"
+        return Silence(why, f"on {name}: systemctl start meshd; if it is running already: {back}", True)
     except (OSError, trio.TooSlowError):
-        back = shell.meshctl("ping", cluster.host_name(cluster.me))
         remedy = (
             f"see that {name} runs, and open UDP and TCP port {address.port} between the hosts; "
             f"to check its own routes and firewall, on {name}: {back}"
         )
         return Silence(f"{name} is off or cut off: {address} does not answer", remedy, timed_out=True)
     return None
+
+
+async def _only_port_blocked(cluster: Cluster, host: HostId) -> Silence | None:
+    """Describe a host whose gossip port is silent although its kernel answers. None if that is silent too."""
+    if (address := cluster.node.address_of(host)) is None:
+        return None
+    try:
+        with suppress(ConnectionRefusedError):
+            await _connect(address.host, PROBE_PORT)
+    except (OSError, trio.TooSlowError):
+        return None
+    name, back = cluster.host_name(host), shell.meshctl("ping", cluster.host_name(cluster.me))
+    why = (
+        f"{address} does not answer, although that address answers on another port: "
+        f"{name} seems to be up, and a firewall probably drops port {address.port}"
+    )
+    remedy = (
+        f"open UDP and TCP port {address.port} between the hosts; to check {name}'s firewall, there: {back}"
+    )
+    return Silence(why, remedy, host_runs=True, timed_out=True)
+
+
+async def _connect(ip: str, port: int) -> None:
+    """Open and close a TCP connection. Raises OSError, trio.TooSlowError."""
+    family = trio.socket.AF_INET6 if ":" in ip else trio.socket.AF_INET
+    with trio.fail_after(CONNECT_S), trio.socket.socket(family) as sock:
+        await sock.connect((ip, port))
 
 
 def _hung(cluster: Cluster, host: HostId) -> Silence:

@@ -10,7 +10,7 @@ from meshd.diagnose import published, trace
 from meshd.diagnose.facts import End, Step, Verdict
 from meshd.diagnose.trace import Ends, TraceRequest
 from meshd.errors import BadRequest
-from meshd.model import Service, text_id, text_ip
+from meshd.model import EndpointId, Service, text_id, text_ip
 from meshd.runtime.cluster import Cluster
 from meshd.services import health, spec
 from meshd.services.table import Backend, ServiceId, ServiceTable
@@ -46,11 +46,13 @@ async def diagnose(cluster: Cluster, request: TraceRequest) -> Verdict:
         raise BadRequest("the UDP ports of a service cannot be traced", "trace one of its backends")
     service, source = found.service, found.source
     network = cluster.networks.shown(service.network)
-    backends = cluster.part(ServiceTable).backends(found.id)
+    backends = [*cluster.part(ServiceTable).backends(found.id)]
+    backends.sort(key=lambda each: (each.active, each.endpoint.name, each.endpoint.host))
+    failures = await health.failures(cluster, service, backends[:LISTED_MAX])
     steps = [
         Step("from", "ok", f"{source.name} ({source.ip}) on {network}", source.host_name),
         Step("to", "ok", f"service {service.name} ({found.target.ip}), {', '.join(service.ports)}"),
-        *await _backend_steps(cluster, service, backends),
+        *_backend_steps(cluster, backends, failures),
     ]
     tcp = {each.port: each.target for each in spec.port_maps(service.ports) if each.protocol == "tcp"}
     port, active = request.port or next(iter(tcp), 0), [each for each in backends if each.active]
@@ -62,8 +64,8 @@ async def diagnose(cluster: Cluster, request: TraceRequest) -> Verdict:
         what = f"service {service.name} has no backend: no endpoint on {network} has {wanted}"
         return _wrong(steps, "backends", what, f"start one; meshctl endpoint ls -o wide --network {network}")
     if not active:
-        remedy = "repair a backend, or if one was drained: meshctl endpoint undrain NAME"
-        return _wrong(steps, "backends", f"no backend of service {service.name} is ready", remedy)
+        fault = _none_ready(cluster, found, backends, failures, port, tcp.get(port, 0))
+        return Verdict(False, fault.detail, fault.remedy, [*steps, fault])
     there = f"service {service.name}{f' port {port}' if port else ''}"
     if request.reply is not None and request.reply.well:
         steps.append(Step("reply", "ok", f"a backend answers {source.name}", source.host_name))
@@ -90,6 +92,29 @@ async def diagnose(cluster: Cluster, request: TraceRequest) -> Verdict:
         what += "; the cause is unknown: nothing wrong was found with the backends examined"
         return _wrong(steps, "reply", what, f"on {source.host_name}: meshctl doctor; meshctl diff")
     return Verdict(True, f"nothing wrong was found up to {there}", "", steps)
+
+
+def _none_ready(
+    cluster: Cluster,
+    found: _Found,
+    backends: list[Backend],
+    failures: dict[EndpointId, str],
+    port: int,
+    to: int,
+) -> Step:
+    """Report a service without a ready backend. It forwards its TCP port ``port`` to the port ``to``."""
+    service, what = found.service, f"no backend of service {found.service.name} is ready"
+    backend = next((each for each in backends if each.id in failures), backends[0])
+    id_, host = text_id(backend.id)[:12], cluster.host_name(backend.endpoint.host)
+    if backend.endpoint.draining:
+        return Step("backends", "wrong", what, remedy=shell.meshctl("endpoint", "undrain", id_))
+    look = shell.meshctl("trace", found.source.id[:12], id_, *(("--port", to) if to else ()))
+    remedy = f"examine {backend.endpoint.name}, as root on {host}: {look}"
+    if any(failures.get(each.id) != f"port {to}: connection refused" for each in backends[:LISTED_MAX]):
+        return Step("backends", "wrong", what, remedy=remedy)
+    what = f"the health check's connections to that port are refused, so {what}"
+    name = f"{cluster.networks.shown(service.network)}/{service.name}"
+    return _with_mapping(Step("backends", "wrong", what, remedy=remedy), service, port, to, name)
 
 
 def _with_mapping(step: Step, service: Service, port: int, target: int, name: str) -> Step:
@@ -129,13 +154,10 @@ async def _find(cluster: Cluster, source: str, target: str) -> _Found | None:
     return _Found(id_, service, trace.end_of(cluster, from_id, len(ip)), End(service.name, text_ip(ip)))
 
 
-async def _backend_steps(cluster: Cluster, service: Service, backends: list[Backend]) -> list[Step]:
-    """Describe the backends, beginning with those that get no new connections."""
-    ordered = sorted(backends, key=lambda each: (each.active, each.endpoint.name, each.endpoint.host))
-    listed = ordered[:LISTED_MAX]
-    failures = await health.failures(cluster, service, listed)
+def _backend_steps(cluster: Cluster, backends: list[Backend], failures: dict[EndpointId, str]) -> list[Step]:
+    """Describe the backends. ``failures`` has the results of their failed health checks."""
     steps = []
-    for backend in listed:
+    for backend in backends[:LISTED_MAX]:
         endpoint = backend.endpoint
         detail = f"{endpoint.name} ({', '.join(map(text_ip, endpoint.ips[:1]))}) is {backend.state}"
         detail += f": {backend.reason}" if backend.reason else ""
@@ -144,7 +166,7 @@ async def _backend_steps(cluster: Cluster, service: Service, backends: list[Back
         steps.append(
             Step("backend", "ok" if backend.active else "out", detail, cluster.host_name(endpoint.host))
         )
-    if rest := ordered[LISTED_MAX:]:
+    if rest := backends[LISTED_MAX:]:
         steps.append(
             Step("backend", "unknown", f"{len(rest)} more, of which {sum(b.active for b in rest)} are used")
         )

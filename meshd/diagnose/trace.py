@@ -387,6 +387,9 @@ def _barred_outside(tables: Tables, source: EndpointId, ip: bytes) -> tuple[str,
     endpoint = tables.endpoints[source]
     network = tables.networks.get(endpoint.network)
     name, address = tables.networks.shown(endpoint.network), ip_address(ip)
+    if all(len(each) != len(ip) for each in endpoint.ips):
+        what = f"{endpoint.name} has no IPv{address.version} address on network {name}"
+        return what, f"attach {endpoint.name} to a network with an IPv{address.version} subnet"
     for subnet in network.subnets if network is not None else ():
         if address in ip_network(subnet.cidr) and str(address) != subnet.gateway and _is_ours(network):
             return f"no endpoint on {name} has the address {address}", f"meshctl endpoint ls --network {name}"

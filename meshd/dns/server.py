@@ -69,6 +69,12 @@ class Resolver:
         """The resolvers whose queries are redirected to this server."""
         return self._resolvers.redirected
 
+    def upstream_for(self, resolver: str) -> Sequence[str]:
+        """Return the servers to which a query that was addressed to ``resolver`` is relayed, in order."""
+        if self._upstream:
+            return sorted(self._upstream, key=lambda server: server != resolver)
+        return [resolver] if resolver in self.redirected else self._resolvers.own
+
     def check_redirect(self) -> None:
         """Set the redirect up again now, because a new network may need a routing rule for DNS replies."""
         self._check_now.set()

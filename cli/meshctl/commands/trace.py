@@ -21,6 +21,8 @@ from meshctl.table import table
 
 DNS_NAME = re.compile(r"(?=.{1,253}$)([\w-]{1,63}\.)+[\w-]{1,63}", re.ASCII)
 STATES = {"ok": "ok", "wrong": "WRONG", "unknown": "?", "warn": "WARNING"}
+# How a warning of each step limits a path that otherwise works.
+LIMITS = {"name": "not by that name", "IPv6": "not over IPv6"}
 
 
 @click.command()
@@ -158,7 +160,13 @@ def _lines(found: dict[str, Any]) -> Iterator[str]:
         if wrong:
             break
     yield from table(("STEP", "STATE", "HOST", "DETAIL"), rows)
-    yield f"{'fine' if found['ok'] else 'wrong'}: {found['verdict']}"
+    limits = [
+        LIMITS[step["step"]] for step in found["steps"] if step["state"] == "warn" and step["step"] in LIMITS
+    ]
+    if found["ok"] and limits:
+        yield f"partly: {found['verdict']}, but {' and '.join(limits)}"
+    else:
+        yield f"{'fine' if found['ok'] else 'wrong'}: {found['verdict']}"
     if found["remedy"]:
         yield f"do: {found['remedy']}"
     for step in (step for step in found["steps"] if step["state"] == "warn"):

@@ -340,7 +340,9 @@ def _follow(events: Iterator[_Event | None], table: str) -> tuple[dict[str, _Tra
             if staged and event.number(NFTA_TRACE_TYPE) == NFT_TRACETYPE_POLICY:
                 trail.reached(chain, described.get(event.packet, event))
         elif event.verdict >= 0 and not event.verdict & 0xFF:  # NF_DROP; the upper bits may hold a reason
-            trail.drop = trail.drop or rule
+            # Prefer another program's rule, because meshd's own may only pass that rule's failure on.
+            if trail.drop is None or (trail.drop.table.startswith(MARK) and not rule.table.startswith(MARK)):
+                trail.drop = rule
         elif rule.handle and not rule.table.startswith(MARK) and SUFFIX not in rule.table:
             trail.matched[rule] = None
     return found, complete

@@ -136,6 +136,10 @@ IN_CONTAINERS = {
         "db", "inet", "input", "ip saddr {web} tcp dport 80 reject with tcp reset", "a service listens .* rejects web", PORT,
         command=False,
     ),
+    "far redirect": nft(
+        "db", "ip", "prerouting", "tcp dport 80 redirect to :81", "^connections to port 80 of db are refused.* redirect", PORT,
+        command=False, kind="nat", priority=-100,
+    ),
     "far firewall": nft("db", "inet", "input", "policy drop", "reach db, but db sends no answer: a firewall", command=False),
     "far port": nft("db", "inet", "input", "tcp dport 80 drop", "firewall in db drops TCP port 80", PORT, command=False),
     "far reject": nft("db", "inet", "input", "tcp dport 80 reject", "rule in db rejects port 80", PORT, command=False),

@@ -88,7 +88,10 @@ def test_faults_behind_another_hosts_published_port_are_named(site, attach):
     site.enter["shop"] = ["ip", "netns", "exec", shop.ns]
     trace = "web 192.0.2.2 --port 8080"
     with site.serving("shop", "", 81):
-        assert "port 8080 to port 80 of shop, but nothing listens on port 80" in site.trace(trace)["verdict"]
+        assert (
+            "to port 80 of shop, but connections to port 80 of shop are refused"
+            in site.trace(trace)["verdict"]
+        )
     assert "published on host2: 8080:80/tcp by shop" in site.trace("web 192.0.2.2 --port 8081")["verdict"]
     with site.serving("shop", "", 80):
         assert site.trace(trace)["ok"]
@@ -155,7 +158,7 @@ def test_a_device_that_is_down_while_its_daemon_is_stopped_is_named_on_that_host
     try:
         two.run("ip", "link", "set", port, "down")
         found = site.trace("web db")
-        assert re.match("no daemon runs on host2.*the cause is unknown", found["verdict"])
+        assert re.search("either no daemon runs on host2.*the cause is unknown", found["verdict"])
         assert f"{port} (the host's end of a container's veth pair) is down" in two.meshctl("doctor").stderr
     finally:
         two.start()

@@ -72,7 +72,7 @@ def test_an_operator_audits_takes_the_suggestion_enforces_and_sees_the_drops(lab
     wait_for("both verdicts' metrics", 2 * REST_AT_MOST_S, lambda: counted(db.host) == {"dropped", "audit"})
 
     first.json("policy", "allow", overlay, "--from", "web", "--to", "db", "--port", "81")
-    assert "wrong: nothing listens on port 81" in run(cache.host, "trace web db --port 81", 1)
+    assert "wrong: connections to port 81 of db are refused" in run(cache.host, "trace web db --port 81", 1)
     assert len(first.json("policy", "denied")) == 1  # the probes of a trace are not counted
 
     rule = run(first, "policy ls -q --filter ports=80/tcp").strip()

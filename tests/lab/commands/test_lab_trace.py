@@ -73,7 +73,7 @@ def test_a_working_path_is_confirmed_and_a_container_is_named_with_its_fault(
     all_say(
         (one, f"trace {web.name} {db.v6}", FINE),
         (three, f"ping {one.name}", FINE),
-        (two, f"trace {db.name} {web.name} --port 80", [f"nothing listens on port 80 of {web.name}"]),
+        (two, f"trace {db.name} {web.name} --port 80", [f"port 80 of {web.name} are refused"]),
         (two, f"trace {db.name} {down.name}", [f"{down.name}'s interface eth0 is down"]),
         (one, f"trace {down.name} {web.name}", [f"{down.name}'s interface eth0 is down"]),
         (two, f"trace {db.name} {bare.name}", [f"{bare.name}'s interface eth0 does not have its address"]),

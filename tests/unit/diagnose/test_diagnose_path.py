@@ -81,7 +81,7 @@ BROKEN = {
     "UDP 17947 from host1 to host2 is lost on the way": broken(
         seen(HERE, sealed_out=LEFT), seen(THERE, out=Seen()), wireguard_port=17947
     ),
-    "nothing listens on port 80 of db": broken(there={"answer": "refused"}, reply=Reply("refused"), port=80),
+    "connections to port 80 of db are refused, and db was not inspected": broken(there={"answer": "refused"}, reply=Reply("refused"), port=80),
     "a service listens on port 80 of db, but a firewall or NAT rule in db rejects web": broken(reply=Reply("refused"), port=80),
     "db does not answer web; the cause is unknown; ruled": broken(
         there={"answer": "refused", "survey": Survey({"port bb": Device("mhbb")})}, reply=Reply("refused"), port=80
@@ -226,10 +226,47 @@ def test_it_is_said_what_a_firewall_must_accept(dropped, remedy):
     assert judge(broken(there=seen(THERE, out=Seen(frozenset({"arrives"}), dropped)))).remedy == remedy
 
 
-def test_nobody_is_told_to_delete_a_rule_of_meshds_own():
-    for table in ("meshd", "meshd-4790"):
-        dropped = Seen(frozenset(), f"'drop' in chain open of table inet {table}")
-        assert "keeps these apart" in judge(broken(seen(HERE, out_bare=dropped))).remedy
+@pytest.mark.parametrize(
+    ("rule", "reason"),
+    [
+        ("'drop' in chain m_open of table inet meshd", "neither a published port"),
+        ("'drop' in chain m_foreign of table bridge meshd-4790", "anti-spoofing"),
+        ("'iifname @m_internal drop' in chain m_forward of table inet meshd", "the network is internal"),
+        ("'tcp dport 7947 drop' in chain m_containers of table inet meshd", "gossip and tunnel ports"),
+        ("'reject' in chain m_refuse of table inet meshd_services", "no ready backend"),
+        ("'drop' in chain m_in4 of table bridge meshd_policy", "the network policy"),
+        ("'drop' in chain m_leaving of table inet meshd", "the cause is unknown"),
+    ],
+)
+def test_a_rule_of_meshds_own_is_explained_and_nobody_is_told_to_delete_it(rule, reason):
+    found = judge(broken(seen(HERE, out_bare=Seen(dropped=rule))))
+    assert found.verdict.startswith("meshd on host1 drops")
+    assert reason in found.verdict
+    assert "delete" not in found.remedy
+
+
+@pytest.mark.parametrize(
+    "chain", ["m_host of table inet meshd_names", "m_replies of table inet meshd_published"]
+)
+def test_a_rule_that_drops_as_part_of_normal_work_is_not_blamed(chain):
+    found = judge(broken(seen(HERE, out_bare=Seen(dropped=f"'drop' in chain {chain}"))))
+    assert found.verdict.startswith("db does not answer web; the cause is unknown")
+
+
+@pytest.mark.parametrize(
+    ("rule", "accepted"),
+    [("ip saddr @banned reject with icmp port-unreachable", "ip saddr 192.0.2.1"), ("ip saddr @banned udp dport 4789 drop", "udp dport 4789")],
+)  # fmt: skip
+def test_the_remedy_for_a_banned_host_accepts_its_address(rule, accepted):
+    headers = {"arrives": ("192.0.2.1", "192.0.2.2", 4789)}
+    came = Seen(frozenset({"arrives"}), f"'{rule}' in chain c", Rule("inet", "ban", "c", 1), headers=headers)
+    assert judge(broken(there=seen(THERE, out=came))).remedy.endswith(f"inet ban c {accepted} accept'")
+
+
+@pytest.mark.parametrize("routed", [True, False])
+def test_ip_forwarding_is_blamed_only_if_the_host_routes_the_network(routed):
+    here = {"survey": Survey(enable_forwarding="sysctl -w net.ipv4.ip_forward=1")}
+    assert ("ip_forward is 0" in judge(broken(here, target=OUTSIDE, routed=routed)).verdict) == routed
 
 
 def test_a_path_that_answers_is_fine_whatever_a_daemon_says():

@@ -59,9 +59,7 @@ async def test_a_rule_on_the_member_is_named(site, seen, verdict, match):
 @pytest.mark.parametrize("reply", [REFUSED, None])
 async def test_a_container_that_does_not_listen_on_the_mapped_port_is_named(site, reply):
     found = await traced(site, 8081, reply, Seen(FORWARDED), "refused")
-    assert found.verdict.startswith(
-        "host2 forwards port 8081 to port 81 of db, but nothing listens on port 81"
-    )
+    assert found.verdict.startswith("host2 forwards port 8081 to port 81 of db, but connections to port 81")
     assert site.question.port == 81
 
 
@@ -104,7 +102,7 @@ async def test_a_fault_on_the_sources_host_comes_first(site):
 @pytest.mark.parametrize(
     ("name", "verdict"),
     [
-        ("db", "host2 forwards port 7000 to port 8000 of service db, but nothing listens on port 8000 of db"),
+        ("db", "host2 forwards port 7000 to port 8000 of service db, but connections to port 8000 of db"),
         ("shop", "service shop publishes port 7000, but has no backend that is ready"),
     ],
 )

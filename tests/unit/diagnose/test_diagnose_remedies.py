@@ -7,7 +7,7 @@ from pathlib import Path
 import meshd.diagnose
 from tests.lab.commands.breakages import BREAKAGES, REMEDIES
 
-ONLY_SHOW = ("tc -s qdisc show dev", "ping", "df")
+ONLY_SHOW = ("tc -s qdisc show dev", "ping", "df", "dig")
 
 
 def fixed_words(function, nodes):

@@ -52,6 +52,7 @@ async def test_of_several_endpoints_of_one_name_the_one_on_the_same_network_is_m
         ("a", "c", "a is on network blue, c on green: networks do not reach each other"),
         ("a", "10.1.15.9", "no endpoint on blue has the address 10.1.15.9"),
         ("c", "192.0.2.9", "network green is internal: nothing leaves it"),
+        ("a", "2001:db8::9", "a has no IPv6 address on network blue"),
     ],
 )
 async def test_what_networks_forbid_is_said_without_asking_any_host(source, target, verdict):
@@ -179,7 +180,11 @@ async def test_a_host_that_falls_silent_is_asked_no_more(site, at, asked):
     [
         ("127.0.0.1", None, "too old"),
         ("", OSError, "too old"),
-        ("::1", ConnectionRefusedError, "no daemon runs on host2: [::1]:7002 refuses"),
+        (
+            "::1",
+            ConnectionRefusedError,
+            "[::1]:7002 refuses connections: either no daemon runs on host2, or a firewall rejects them",
+        ),
         ("127.0.0.1", OSError, "host2 is off or cut off: 127.0.0.1:7002 does not answer"),
         ("127.0.0.1", "silence", "host2 is off or cut off: 127.0.0.1:7002 does not answer"),
     ],
@@ -190,7 +195,7 @@ async def test_a_connection_tells_why_a_host_is_silent(site, autojump_clock, ip,
     site.answers["host2", BEGIN], site.tcp.outcome = Unavailable("too old"), outcome
     found = await site.ping("host2")
     assert (found.verdict, found.rtt_ms) == (verdict, None)
-    assert site.tcp.tried == ([(ip, 7002)] if ip else [])
+    assert site.tcp.tried == ([(ip, 7002)] if ip else []) + [(ip, 9)] * ("cut off" in verdict)
     assert found.remedy.endswith("on host2: meshctl ping host1") == ("cut off" in verdict)
 
 
@@ -294,3 +299,13 @@ async def test_a_ping_tries_the_shared_overlay_with_the_lowest_id(site):
         site.put("there", 10 + number, site.two, network=shared[-1])
     await site.ping("host2")
     assert site.question.network == min(shared).hex()
+
+
+async def test_a_blocked_gossip_port_is_told_from_a_host_that_is_off(site, autojump_clock):
+    async def connect(address):
+        raise TimeoutError if address[1] == 7002 else ConnectionRefusedError
+
+    site.one.node.address_of = lambda _: Address("127.0.0.1", 7002)
+    site.answers["host2", BEGIN], site.tcp.connect = Unavailable("no answer"), connect
+    found = await site.ping("host2")
+    assert found.verdict.endswith("host2 seems to be up, and a firewall probably drops port 7002")

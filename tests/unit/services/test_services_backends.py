@@ -267,6 +267,17 @@ async def test_trace_shows_the_port_mapping_if_a_backend_refuses(autojump_clock,
         assert "update blue/web --port 80:PORT/tcp --port 80:53/udp; otherwise start it" in found.remedy
 
 
+async def test_trace_names_the_target_port_if_all_backends_refuse_it(autojump_clock, monkeypatch):
+    async with running(monkeypatch) as site:
+        await attach(site.one, ask(cookie=8, name="client"))
+        site.fails(site.web1)
+        site.fails(site.web2)
+        await trio.sleep(3)
+        found = await traced.diagnose(site.one, TraceRequest("client", "web"))
+        assert found.verdict.startswith("service web forwards port 80 to port 8000, but the health check's")
+        assert "meshctl service update blue/web --port 80:PORT/tcp" in found.remedy
+
+
 async def test_trace_lists_the_backends_and_why_each_is_out(autojump_clock, monkeypatch):
     async with running(monkeypatch) as site:
         await attach(site.one, ask(cookie=8, name="client"))

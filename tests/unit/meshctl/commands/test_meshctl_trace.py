@@ -118,3 +118,12 @@ CNAME, A = (
 def test_a_dns_reply_is_read_up_to_its_first_address(code, count, records, expected):
     header = bytes((0, 0, 0x81, 0x80 | code, 0, 1, 0, count, 0, 0, 0, 0))
     assert lookup.parse(header + QUESTION + records, lookup.A) == expected
+
+
+@pytest.mark.parametrize(("step", "limit"), [("name", "not by that name"), ("IPv6", "not over IPv6")])
+def test_a_path_with_a_broken_name_or_family_is_not_called_fine(daemon, meshctl, step, limit):
+    steps = [{"step": step, "state": "warn", "host": "", "detail": "it fails", "remedy": "repair it"}]
+    found = {"ok": True, "verdict": "web reaches db", "remedy": "", "steps": steps}
+    daemon.answers |= {"GET /v1/trace": (200, ENDS), "POST /v1/trace": (200, found)}
+    result = meshctl("trace", "web", "db")
+    assert (result.exit_code, result.stdout.splitlines()[2]) == (0, f"partly: web reaches db, but {limit}")

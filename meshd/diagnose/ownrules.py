@@ -1,0 +1,90 @@
+"""Explains why one of meshd's own nftables rules dropped or rejected a probe. No I/O.
+
+Such a rule is never the cause itself. It enforces a setting, or passes on a failure that happened elsewhere.
+"""
+
+import re
+
+from meshd.plan.names import MARK
+
+OWN_TABLE = re.compile(rf" of table \w+ {MARK}([-_]\w+)*$")
+
+# These rules drop packets as part of normal work. The first turns a resolver's failure into an ICMP error for
+# the container (dns/redirect.py), and the second drops a reply after sending a copy (services/rules.py).
+ROUTINE = re.compile(rf"chain (m_host of table inet {MARK}\S*_names|m_replies of table \w+ {MARK}\S*)$")
+
+# Each entry has a pattern for the rule's description, the reason and the remedy. The first match counts.
+REASONS = (
+    (
+        r"chain m_(refuse|service) ",
+        "the service does not have that port, or this host knows no ready backend for it",
+        "check the service's ports and backends: meshctl service ls",
+    ),
+    (
+        r"chain m_(sent|stray) ",
+        "the frames have an isolated container's MAC or address, but use another bridge port than its own",
+        "look for a foreign port on the network's bridge: bridge link",
+    ),
+    (
+        r"_policy$",
+        "the network policy, as this host has it, does not allow them",
+        "check the isolations and rules: meshctl policy ls",
+    ),
+    (
+        r"@m_internal|chain m_closed ",
+        "the network is internal, or they are addressed to meshd's name server and are not DNS queries",
+        "to reach the host or the outside, attach the container to a network that is not internal",
+    ),
+    (
+        r"dport.* in chain m_(forward|containers) |chain m_tunnelled ",
+        "containers and other programs may not send to meshd's own gossip and tunnel ports",
+        "use another port",
+    ),
+    (
+        r"chain m_(raw|loopback|containers) ",
+        "their source address looks forged: it belongs to this host, or to a network on another interface",
+        "look for an address or subnet that is used twice: ip address; meshctl network ls",
+    ),
+    (
+        r"chain m_open ",
+        (
+            "they come from outside the container's network, and match neither a published port "
+            "nor a connection in conntrack"
+        ),
+        "publish the port; if they are replies, look for a notrack rule or an asymmetric route",
+    ),
+    (
+        r"chain m_bare ",
+        "they were not masqueraded, possibly because of a notrack rule or another program's NAT rule",
+        "look at the other raw and nat chains: nft list ruleset",
+    ),
+    (
+        r"chain m_stranger ",
+        "the tunnel packets come from an address that this host does not know as a member's",
+        "compare the sender's address with meshctl members, and look for NAT between the hosts",
+    ),
+    (
+        r"chain m_(vxlan|encrypted) ",
+        "the network is encrypted, and the packets travel outside its WireGuard tunnel",
+        "check the tunnel and its routes on both hosts: meshctl doctor",
+    ),
+    (
+        r"chain m_container_(ip|ip6|udp6) ",
+        "the container may not act as a DHCP server or an IPv6 router",
+        "if it should, see the network option `allow` in docs/networks.md",
+    ),
+    (
+        r"chain m_(foreign|container_arp|claim|chosen_\w+) ",
+        "their source address or MAC is not one that meshd gave to the container (anti-spoofing)",
+        (
+            "look for an added address, a NAT rule or forwarding in the container; "
+            "a router needs the option allow=forwarding"
+        ),
+    ),
+)
+UNKNOWN = "the cause is unknown", "check that meshd's rules are up to date: meshctl diff; meshctl doctor"
+
+
+def explain(rule: str) -> tuple[str, str]:
+    """Return the reason why a rule of meshd's acted, and the remedy. ``rule`` is as in Seen.dropped."""
+    return next(((why, remedy) for pattern, why, remedy in REASONS if re.search(pattern, rule)), UNKNOWN)
