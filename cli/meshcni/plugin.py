@@ -27,7 +27,8 @@ VERSIONS = ("0.1.0", "0.2.0", "0.3.0", "0.3.1", "0.4.0", "1.0.0", "1.1.0")
 PROTOCOL = b"1"  # version of the record format in meshd/cni/records.py
 INPUT_MAX_BYTES = 4 << 20  # the largest request is CNI's GC, which takes 2 MB for 10,000 containers
 ANSWER_S = 60.0
-LONG_BYTES = (sys.maxsize.bit_length() + 1) // 8  # size of a C long; a struct timeval is two of them
+# The size of a C long, which is the type of both fields of a struct timeval.
+LONG_BYTES = (sys.maxsize.bit_length() + 1) // 8
 START, LOOK = "start it: systemctl start meshd", "look for an error in: journalctl -u meshd -n 20"
 SHOWN_CHARS = 30  # how much of an invalid value an error message shows
 QUEUE = "cni-del"  # the directory, next to the socket, for DEL requests that the daemon did not answer
@@ -202,11 +203,12 @@ def add(config: "dict[str, Any]", raw: bytes) -> bytes:
 
 
 def own_sockets(asked: bytes) -> bytes:
-    """Return which of the sockets ``asked`` (comma-separated inodes) podman holds for this container.
+    """Return those sockets in ``asked`` that podman holds for this container, as comma-separated inodes.
 
-    podman reserves a container's published ports by binding sockets to them. Its monitor process, conmon,
-    holds these sockets and has the container's id among its arguments. Since podman 5.3, the podman process
-    that runs this plugin holds them first. Other ancestors, such as sshd, hold unrelated ports.
+    podman reserves a container's published ports by binding sockets to them. podman's monitor process,
+    conmon, holds these sockets and has the container's id among its arguments. Since podman 5.3, the podman
+    process that runs this plugin holds them first. The plugin's other ancestor processes, such as sshd, are
+    ignored, because their sockets are unrelated.
     """
     container, callers = posix.environ.get(b"CNI_CONTAINERID", b""), podman_ancestors()
     found: set[bytes] = set()
@@ -287,8 +289,8 @@ def plumb(
 def check(config: "dict[str, Any]", raw: bytes) -> bytes:
     """Handle CHECK: ask the daemon whether the container's interface matches the endpoint's record.
 
-    If the daemon is down or starting, compare the interface with the result of its ADD (prevResult). Failing
-    would make Nomad destroy the namespace, although the container's traffic still flows.
+    If the daemon is down or starting, compare the interface with the result of the ADD (prevResult) instead.
+    Reporting an error would make Nomad destroy the namespace, although the container's traffic still flows.
     """
     path = socket_of(config)
     _, inside, cookie = enter()
@@ -308,7 +310,7 @@ def check(config: "dict[str, Any]", raw: bytes) -> bytes:
 
 
 def differences(result: "dict[str, Any]", seen: dict[bytes, bytes]) -> list[str]:
-    """List how the namespace's contents (``seen``, from ``look``) differ from the ``result`` of its ADD.
+    """List how the container's interface, addresses and routes (``seen``) differ from ADD's ``result``.
 
     A malformed result raises a built-in exception such as KeyError.
     """
@@ -358,7 +360,7 @@ def delete(config: "dict[str, Any]", raw: bytes) -> bytes:
 
 
 def look_if_there() -> "list[Record]":
-    """Return the container's namespace cookie and the output of ``look``, or [] if it cannot be entered."""
+    """Return request fields that describe the container's namespace, or [] if it cannot be entered."""
     try:
         _, inside, cookie = enter()
         return [(b"K", cookie), *look(inside)]
@@ -372,7 +374,7 @@ def gc(config: "dict[str, Any]", raw: bytes) -> bytes:
 
 
 def ready(config: "dict[str, Any]", raw: bytes) -> bytes:
-    """Handle STATUS: ask the daemon whether an ADD could succeed now."""
+    """Handle STATUS: ask the daemon whether the network works on this host."""
     try:
         return output_of(ask(socket_of(config), request(raw)))
     except Silent as error:
@@ -466,7 +468,9 @@ def ask(path: str, records: "list[Record]") -> "list[Record]":
                 answer += piece
         except ConnectionResetError:
             if not answer:
-                raise  # a reset after a response only means that the daemon left input unread
+                # Without a response, a reset is an error; after one, it only means that the daemon left input
+                # unread.
+                raise
     except (BlockingIOError, TimeoutError):
         what = "did not answer" if sent else "is busy: it did not accept the request"
         raise Silent(f"meshd at {path} {what} within {ANSWER_S:.0f} s", LOOK, sent) from None
@@ -614,7 +618,11 @@ def entries(reply: bytes, head_bytes: int) -> "Iterator[tuple[bytes, dict[int, b
 
 
 def step(record: bytes, namespace: int, index: int) -> tuple[str, bytes]:
-    """Insert the ifindex and namespace fd into a daemon's netlink message. Return (description, message)."""
+    """Unpack one of the daemon's configuration steps, and return its description and netlink message.
+
+    The daemon knows neither the interface's ifindex nor the namespace's descriptor, so both are filled in
+    here.
+    """
     words_end = 6 + int.from_bytes(record[4:6], "big")
     words, packed = record[6:words_end].decode(), record[words_end:]
     for place, value in ((record[:2], index), (record[2:4], namespace)):

@@ -14,7 +14,8 @@ from meshctl.errors import EXIT_INTERRUPTED
 def main() -> None:
     """Run meshctl on sys.argv and exit."""
     previous = signal.getsignal(signal.SIGINT)
-    if previous is signal.default_int_handler:  # SIGINT stays ignored if we inherited it that way
+    # If our parent process set SIGINT to be ignored, it stays ignored.
+    if previous is signal.default_int_handler:
         signal.signal(signal.SIGINT, lambda *_: os._exit(EXIT_INTERRUPTED))
     # Keep http.client from importing ssl. It is not needed, and would take a tenth of a command's run time.
     sys.modules["ssl"] = None  # type: ignore[assignment]

@@ -28,9 +28,9 @@ def for_each(
 ) -> None:
     """Call ``do`` for each name, print the results, and exit.
 
-    The JSON output is a single document for one name, and a list for several. ``as_list`` makes it always a
-    list, and omits the empty lines between results in the text output. If a call fails, the remaining names
-    are still processed, and the exit status is that of the last error.
+    The JSON output is a single document for one name, and a list for several. With ``as_list``, the JSON
+    output is always a list, and the text output has no empty lines between results. If a call fails, the
+    remaining names are still processed, and the exit status is that of the last error.
     """
     answers, status, single = [], 0, len(given) == 1 and not as_list
     for name in given:

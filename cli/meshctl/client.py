@@ -25,10 +25,11 @@ EVENT_MAX_BYTES = 1024 * 1024  # limit for one line of a stream; the daemon neve
 LONG_BYTES = 4 * 1024 * 1024
 TIMEVAL = struct.Struct("@ll")
 UCRED = struct.Struct("@iII")  # pid, uid, gid: linux/socket.h
-ERRORS: dict[int, type[Failed]] = {404: NotFound, 503: NotReady}  # by HTTP status; others are plain Failed
+# The exception for each HTTP status; any other error status raises Failed.
+ERRORS: dict[int, type[Failed]] = {404: NotFound, 503: NotReady}
 
-# If this file is missing, connection errors suggest `meshctl init` or `join`. They do not suggest `systemctl
-# start meshd`, which would report success without starting the daemon.
+# The daemon's configuration file. If it is missing, connection errors suggest `meshctl init` or `join`
+# instead of `systemctl start meshd`, which would report success without starting the daemon.
 CONFIG = "/etc/meshd/meshd.toml"
 OTHER_SOCKET = "to use another socket, set --socket or MESHD_SOCKET"
 NO_CONFIG = (
@@ -73,7 +74,10 @@ class Client:
     def records(
         self, *segments: str, keys: Sequence[str] = (), **query: str | int | None
     ) -> list[dict[str, Any]]:
-        """GET a list of objects. Large responses keep only the fields ``keys``, which halves the time."""
+        """GET a list of objects. If the response is large, only the fields ``keys`` are decoded.
+
+        That halves the time that the call takes.
+        """
         found: list[dict[str, Any]] = self._document(self._exchange("GET", target(segments, query))[1], keys)
         return found
 
@@ -174,7 +178,8 @@ class Client:
         """Build the error for a connection that failed before the response was complete."""
         unsure = "the request may still have taken effect: check before you try again"
         hint = "" if method == "GET" else unsure
-        # A timeout can also mean that the daemon cannot start, because systemd listens on its behalf.
+        # A timeout can also mean that the daemon cannot start: systemd holds the listening socket, so
+        # connecting succeeds even without a daemon.
         if isinstance(error, TimeoutError):
             what = f"meshd at {self.path} did not answer within {self._timeout_s:.0f} s"
             return Unreachable(what, f"{LOOK}\n{hint}".rstrip())

@@ -18,8 +18,9 @@ yes_option = click.option("-y", "--yes", is_flag=True, help="Do not ask before d
 def confirm(invocation: Invocation, host: str | None, *, yes: bool, unless_alive: bool = False) -> bool:
     """List the endpoints of ``host`` (None: this host) on standard error. On a terminal, ask to continue.
 
-    ``yes`` skips the question. ``unless_alive`` skips both steps if the host is still running. Returns False
-    if the daemon refuses to list the endpoints. Raises Unreachable, or Failed if the user declines.
+    With ``yes``, nothing is asked. With ``unless_alive``, nothing is listed or asked if the host is still
+    running. Returns False if the daemon refuses to list the endpoints. Raises Unreachable, or Failed if the
+    user declines.
     """
     client = invocation.client
     try:

@@ -21,11 +21,13 @@ SAME = {"list": "ls", "ls": "list", "delete": "rm", "remove": "rm"}
 class Group(click.Group):
     """A click group that suggests the closest command for a typo, and shows its help if run without one.
 
-    ``roots`` makes subcommands aliases of top-level commands: `network connect` runs `attach`.
+    ``roots`` maps a subcommand's name to the top-level command that it is an alias of. For example, `network
+    connect` runs `attach`.
     """
 
     def __init__(self, *args: Any, roots: Mapping[str, str] | None = None, **kwargs: Any) -> None:
-        # Our parse_args shows the help instead, because click's exit status in this case varies by version.
+        # Without arguments, our parse_args shows the help. click could do that too, but its exit status then
+        # varies by version.
         kwargs["no_args_is_help"] = False
         super().__init__(*args, **kwargs)
         self.roots = roots or {}
@@ -66,7 +68,7 @@ class LazyGroup(Group):
         self.table = table
 
     def list_commands(self, ctx: click.Context) -> list[str]:
-        """Return the names in the table's order."""
+        """Return the commands' names, in the order in which ``--help`` lists them."""
         return list(self.table)
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
@@ -78,14 +80,14 @@ class LazyGroup(Group):
         return accept_output(command)
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        """Write the command list of ``--help`` from the table."""
+        """Write the command list of ``--help``, without importing any command."""
         with formatter.section("Commands"):
             formatter.write_dl([(name, text) for name, (_, text) in self.table.items()])
 
     def main(
         self, args: Sequence[str] | None = None, prog_name: str | None = None, *_: Any, **extra: Any
     ) -> NoReturn:
-        """Run one command line and exit with its status. report.py reports all failures, instead of click."""
+        """Run one command line and exit with its status. Failures are printed by report.py, not by click."""
         extra.pop("standalone_mode", None)
         try:
             status = super().main(args, prog_name or self.name, standalone_mode=False, **extra)

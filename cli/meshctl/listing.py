@@ -27,9 +27,10 @@ class Column(NamedTuple):
     """One column of a list."""
 
     head: str
-    value: str | Callable[[Record], object]  # a key of the record, or a function that computes the cell
-    wide: bool = False  # shown only with -o wide
-    cut: bool = False  # may be shortened if the table is wider than the terminal
+    # The JSON key whose value the column shows, or a function that computes the cell.
+    value: str | Callable[[Record], object]
+    wide: bool = False  # whether the column is shown only with -o wide
+    cut: bool = False  # whether the cells may be shortened if the table is wider than the terminal
 
     def of(self, record: Record) -> object:
         """Return this column's unformatted value for a record."""
@@ -63,7 +64,7 @@ class Choice(NamedTuple):
 
 
 class Listing:
-    """The columns of one kind of record. ``quiet`` is the heading of the column that -q prints."""
+    """The columns of one list command's table. ``quiet`` is the heading of the column that -q prints."""
 
     def __init__(self, *columns: Column, quiet: str = "NAME") -> None:
         self.columns = columns
@@ -151,8 +152,8 @@ class Listing:
     def filter(self, wanted: Sequence[str]) -> Callable[[Record], bool]:
         """Build a predicate from the --filter options. Raises WrongUsage.
 
-        A record must match in every column that is named. Several values for one column are alternatives.
-        As in Docker, it must have every label that is given as label=KEY or label=KEY=VALUE.
+        A record must match in every column that is named. Several values for one column are alternatives. As
+        in Docker, the record must also have every label that is given as label=KEY or label=KEY=VALUE.
         """
         values: dict[Column, list[str]] = {}
         labels: list[str] = []

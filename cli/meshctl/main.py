@@ -14,7 +14,8 @@ from meshctl.group import JSON_HELP, LazyGroup
 from meshctl.output import FORMATS, Format, Invocation
 
 DEFAULT_SOCKET = "/run/meshd/api.sock"
-# Python's garbage collector runs after this many allocations. Listing 100,000 endpoints stays below that.
+# Python's garbage collector runs after this many allocations. The value is so high that listing 100,000
+# endpoints triggers no collection.
 GC_THRESHOLD = 1_000_000
 
 COMMANDS: dict[str, tuple[str, str]] = {

@@ -20,7 +20,8 @@ PUBLISH = re.compile(
     r"((\[[0-9a-fA-F:.]+\]|[0-9.]+):)?[0-9]{1,5}(-[0-9]{1,5})?:[0-9]{1,5}(-[0-9]{1,5})?(/(?i:tcp|udp|sctp))?"
 )
 LENGTH_OF_TIME = re.compile(r"([0-9]{1,6}(?:\.[0-9]{1,3})?)([smh]?)")
-NEEDS_NO_QUOTES = re.compile(r"[\w.@-]+")  # shell completion offers only such names, as it cannot quote
+# Shell completion cannot quote names, so it offers only those that match this pattern.
+NEEDS_NO_QUOTES = re.compile(r"[\w.@-]+")
 UNITS_S = {"s": 1, "m": 60, "h": 3600}
 ON_THE_LAN = ("macvlan", "ipvlan")
 DRIVERS = ("overlay", "bridge", *ON_THE_LAN)
@@ -102,7 +103,7 @@ def _utf8(value: str) -> str:
 
 
 def _word(value: str) -> str:
-    """Validate a name. An empty name in a URL would select a different API route."""
+    """Validate a name. It must not be empty, because the URL would then select a different API route."""
     if not value:
         raise ValueError("must not be empty")
     if TYPOGRAPHIC.search(value):

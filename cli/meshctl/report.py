@@ -64,7 +64,7 @@ def note(what: str) -> None:
 
 
 def created(response: tuple[int, Any], existed: str) -> Any:
-    """Return a POST's response body. If the object already existed (status 200), print ``existed``."""
+    """Return a POST's response body. If the object already existed, print the note ``existed``."""
     status, document = response
     if status == 200:
         note(existed)

@@ -30,7 +30,10 @@ class Safe(str):
 
 
 def printable(value: object) -> str:
-    """Format a value on one line: None as ``-``, booleans as yes or no, and sequences joined by commas."""
+    """Format a value as one line of text.
+
+    None becomes ``-``, booleans become yes or no, and a sequence's elements are joined by commas.
+    """
     if isinstance(value, str):  # checked first because most cells are strings
         return escaped(value) if value else "-"
     if isinstance(value, (list, tuple)):
@@ -77,9 +80,9 @@ def table(
 ) -> list[str]:
     """Format ``head`` and ``rows`` as a table, with each column as wide as its widest cell.
 
-    If the table is wider than ``width`` (0 means no limit), lists are reduced to their first element. If that
-    is not enough, the columns whose indices are in ``cut`` are shortened. Widths count characters, not
-    terminal cells, which is enough because host and network names are ASCII.
+    If the table is wider than ``width`` (0 means no limit), cells that hold a list are reduced to its first
+    element. If that is not enough, the columns whose positions are in ``cut`` are shortened. Widths count
+    characters, not terminal cells, which is enough because host and network names are ASCII.
     """
     cells = [*zip(head, *rows, strict=True)]
     columns = [*map(_printable, cells)]

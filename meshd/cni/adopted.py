@@ -20,11 +20,15 @@ from meshd.runtime.cluster import Cluster
 
 
 def unclaimed(cluster: Cluster, config: Config) -> list[EndpointId]:
-    """List the adopted endpoints that no runtime owns yet, and that may be on a configuration's network."""
+    """List the adopted endpoints that may be on the network named in ``config``.
+
+    An adopted endpoint's record was rebuilt from the kernel, and no container runtime has claimed it yet.
+    """
     endpoints, attachments = cluster.endpoints, cluster.attachments
     adopted = [
         id_
-        for id_ in cluster.locks.left  # faster than scanning all endpoints; it includes every adopted one
+        # This set includes every adopted endpoint, and is faster to scan than all endpoints.
+        for id_ in cluster.locks.left
         if id_ in endpoints and id_ in attachments and is_recovered(attachments[id_])
     ]
     if not adopted:
@@ -39,8 +43,9 @@ def unclaimed(cluster: Cluster, config: Config) -> list[EndpointId]:
 async def in_use_since_start(cluster: Cluster) -> set[EndpointId]:
     """Return the endpoints whose records were loaded at start and whose containers are still running.
 
-    GC may have to spare these. A record restored from a backup can name an old container whose device name a
-    newer container now has, because it requested the same address. Raises KernelError.
+    CNI's GC may have to keep these endpoints, even if the runtime does not list them. A record restored from
+    a backup can name an old container, while a newer container uses the device. That happens if the newer
+    container requested the same address, and so got the same device name. Raises KernelError.
     """
     inherited = cluster.part(Adoption).inherited
     same = {id_: at for id_, at in cluster.attachments.items() if inherited.get(id_) == at}
@@ -50,9 +55,10 @@ async def in_use_since_start(cluster: Cluster) -> set[EndpointId]:
 
 
 async def claim(cluster: Cluster, call: CniCall, config: Config, owner: str, path: str) -> None:
-    """If the interface in the caller's namespace is an adopted endpoint, assign it to ``owner``.
+    """If the container's interface belongs to an adopted endpoint, record ``owner`` as its owner.
 
-    ``path`` is the path of that namespace. Raises Unavailable (disk).
+    An adopted endpoint's record was rebuilt from the kernel, so it lacks the runtime's container id. ``path``
+    is the path of the container's network namespace. Raises Unavailable (disk).
     """
     seen = inside.seen(call.link, call.addresses, call.routes)
     ips = {ip for ip, _ in seen.addresses}

@@ -41,10 +41,11 @@ class Code(enum.IntEnum):
     KERNEL = 100  # the kernel refused a change
     CONFLICT = 101  # the request conflicts with existing state
     FAULT = 102  # a bug in meshd
-    DIFFERENT = 103  # CHECK found an unexpected state
+    DIFFERENT = 103  # CHECK found that the interface differs from the endpoint's record
 
 
-JSON_DEPTH = 32  # nesting limit; enough for a configuration inside another plugin's, with prevResult
+# Limit on JSON nesting; enough for a configuration that is embedded in another plugin's and has a prevResult.
+JSON_DEPTH = 32
 NAME_MAX_CHARS = 255  # limit for a container id or configuration name, which the attachment record stores
 SHOWN_CHARS = 80  # how many characters of the input an error message quotes
 CONTAINER_ID = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]*")
@@ -68,7 +69,7 @@ Texts = Annotated[tuple[Annotated[str, msgspec.Meta(max_length=255)], ...], msgs
 
 
 class PortMapping(msgspec.Struct, frozen=True):
-    """A port mapping, with its keys in lower case. It is ignored if ``hostport`` is 0."""
+    """A runtime's request to publish a port. The request is ignored if ``hostport`` is 0."""
 
     hostport: Annotated[int, msgspec.Meta(ge=0, le=65535)]
     containerport: Annotated[int, msgspec.Meta(ge=1, le=65535)]
@@ -126,7 +127,7 @@ class StaticRoute(msgspec.Struct, frozen=True):
 
 
 class Netavark(msgspec.Struct, frozen=True):
-    """The podman settings that CNI has no keys for. `meshctl netavark` passes them under NETAVARK."""
+    """The podman settings that CNI has no keys for. `meshctl netavark` adds them to the configuration."""
 
     metric: Metric | None = None  # the metric of the default routes
     routes: tuple[StaticRoute, ...] = ()
@@ -139,7 +140,8 @@ class AddRequest(msgspec.Struct, frozen=True):
     request: AttachRequest
     dns: Dns
     bandwidth: Bandwidth
-    netavark: Netavark | None = None  # None for other runtimes
+    # podman's extra settings; None unless the request comes through netavark.
+    netavark: Netavark | None = None
     is_podman_4: bool = False
     needs_ipv6: bool = False
     warnings: tuple[str, ...] = ()  # a warning for each part of the request that has no effect
@@ -255,8 +257,8 @@ def wish(
 ) -> AddRequest:
     """Parse an ADD request. Raises CniRefusal.
 
-    runtimeConfig takes precedence over args.cni, and that over CNI_ARGS. (CONVENTIONS.md requires a plugin
-    that understands args to ignore the equivalent in CNI_ARGS.)
+    runtimeConfig takes precedence over args.cni, and args.cni over CNI_ARGS. (CNI's CONVENTIONS.md requires a
+    plugin that understands args to ignore the equivalent in CNI_ARGS.)
     """
     runtime = _object(config.raw.get("runtimeConfig"), "runtimeConfig")
     conventions = _object(config.raw.get("args"), "args")
@@ -298,7 +300,7 @@ def wish(
 
 
 def _without_effect(config: Config, runtime: Mapping[str, Any], aliases: Iterable[str]) -> Iterator[str]:
-    """Yield a warning for each part of a request that meshd ignores so that the container can start."""
+    """Yield a warning for each unsupported setting that meshd ignores instead of failing the ADD."""
     for alias in aliases:
         if not names.is_name(alias):
             yield f"alias {shown(alias)} is ignored: a name has 1 to 63 letters, digits, '_', '.' and '-'"
@@ -344,14 +346,14 @@ def _either(first: Mapping[str, Any], second: Mapping[str, Any], key: str, form:
 
 
 def _aliases(said: object, config: Config) -> tuple[str, ...]:
-    """Read aliases: a list, or podman's object of lists by network."""
+    """Read the container's aliases. Most runtimes send a list; podman sends one list per network."""
     if isinstance(said, dict):
         said = said.get(config.name, [])
     return convert(said or [], tuple[str, ...], "runtimeConfig.aliases")
 
 
 def _cloud_foundry_aliases(config: Config) -> tuple[str, ...]:
-    """Return a Cloud Foundry app's GUID as an alias, so that it resolves to all instances of the app."""
+    """Return a Cloud Foundry app's GUID as an alias, so that the GUID resolves to all app instances."""
     metadata = config.raw.get("metadata")
     app = metadata.get("app_id") if isinstance(metadata, dict) else None
     return (app,) if isinstance(app, str) and app else ()
@@ -376,7 +378,7 @@ def _dns(static: object, runtime: object) -> Dns:
 
 
 def _address(text: str) -> str:
-    """Parse an address and drop any prefix length, which the network determines. Raises CniRefusal."""
+    """Parse an address, and drop any prefix length: the network determines it. Raises CniRefusal."""
     try:
         return str(ipaddress.ip_interface(text.strip()).ip)
     except ValueError:

@@ -22,7 +22,7 @@ NETWORK_SETTINGS = frozenset((
     "driver", "subnet", "subnets", "gateway", "ipv6", "internal", "encrypted", "broadcast", "parent", "vni",
     "hostaccess", "host-access", "options",
 ))  # fmt: skip
-"""Settings, in lower case, that an operator would expect to take effect here."""
+"""Well-known network settings, in lower case. meshd refuses them here instead of ignoring them."""
 
 SIMILARITY = 0.8  # a key counts as a misspelling if up to about one letter in five is wrong
 

@@ -6,7 +6,8 @@ from meshd.cni import mesos
 from meshd.http.body import convert
 from meshd.state.labels import CONTAINER_PREFIX, split_invalid, with_prefix
 
-ARG_PREFIX = "MESHD_LABEL_"  # in CNI_ARGS, which Nomad fills from a job's `cni { args }`
+# CNI_ARGS keys with this prefix set labels. Nomad takes them from a job's `cni { args }`.
+ARG_PREFIX = "MESHD_LABEL_"
 
 POD_NAMESPACE = "io.kubernetes.pod.namespace"
 NOMAD = {"nomad.job": "NOMAD_JOB_ID", "nomad.group": "NOMAD_GROUP_NAME", "nomad.namespace": "NOMAD_NAMESPACE"}
@@ -16,10 +17,10 @@ NOMAD = {"nomad.job": "NOMAD_JOB_ID", "nomad.group": "NOMAD_GROUP_NAME", "nomad.
 def labels_of(
     args: Mapping[str, str], conventional: object, task: mesos.NetworkInfo
 ) -> tuple[dict[str, str], list[str]]:
-    """Return the labels, and a warning for each that was dropped because it is invalid.
+    """Return the endpoint's labels, and a warning for each invalid label that was dropped.
 
-    ``args`` is CNI_ARGS, and ``conventional`` is args.cni.labels, which other plugins may read too. Raises
-    BadRequest if that is malformed.
+    ``args`` is CNI_ARGS. ``conventional`` is args.cni.labels, which other plugins may read too. Raises
+    BadRequest if args.cni.labels is malformed.
     """
     listed = convert(conventional or (), tuple[mesos.Label, ...], "args.cni.labels")
     chosen = {
@@ -27,10 +28,11 @@ def labels_of(
         **with_prefix({each.key: each.value for each in task.labels.labels}, CONTAINER_PREFIX),
         **{each.key: each.value for each in listed},
     }
-    # Drop any Kubernetes namespace or Nomad label that the workload chose itself: only the runtime sets them.
+    # The labels for the Kubernetes namespace and the Nomad job must come from the runtime. So drop them if
+    # the workload set them itself.
     found = {key: value for key, value in chosen.items() if key != POD_NAMESPACE and key not in NOMAD}
     found |= {key: args[name] for key, name in NOMAD.items() if args.get(name)}
-    # Require the UID to recognise Kubernetes: podman 4 also sends a namespace, but no UID.
+    # Recognise Kubernetes by the pod's UID, because podman 4 also sends K8S_POD_NAMESPACE.
     if args.get("K8S_POD_UID") and args.get("K8S_POD_NAMESPACE"):
         found[POD_NAMESPACE] = args["K8S_POD_NAMESPACE"]
     valid, problems = split_invalid(found)

@@ -15,12 +15,12 @@ from meshd.state.labels import CONTAINER_PREFIX
 KEY = "org.apache.mesos"
 WHERE = f'args["{KEY}"].network_info'
 
-LABEL_PREFIX = "meshd."  # other labels are meant for other software
+LABEL_PREFIX = "meshd."  # labels without this prefix are meant for other software
 NAME_LABEL, ALIASES_LABEL = "meshd.name", "meshd.aliases"
 
 
 class Address(msgspec.Struct, frozen=True):
-    """A request for an address: a specific one, or any of that protocol."""
+    """A Mesos task's request for a specific IP address, or for any address of one IP version."""
 
     protocol: str = "IPv4"
     ip_address: str = ""
@@ -40,7 +40,7 @@ class Labels(msgspec.Struct, frozen=True):
 
 
 class NetworkInfo(msgspec.Struct, frozen=True):
-    """A task's request for one network. It is empty for other runtimes."""
+    """A Mesos task's request to join one network. With other runtimes, all fields are empty."""
 
     ip_addresses: tuple[Address, ...] = ()
     port_mappings: tuple[dict[str, Any], ...] = ()

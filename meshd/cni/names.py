@@ -13,7 +13,7 @@ RANDOM_ID = re.compile(r"[0-9a-f]{12}$")  # the end of a generated container id
 def names_of(args: Mapping[str, str], container: str) -> tuple[str | None, tuple[str, ...]]:
     """Return the endpoint's name (None lets meshd choose one) and aliases. `args` is CNI_ARGS."""
     pod, namespace = args.get("K8S_POD_NAME", ""), args.get("K8S_POD_NAMESPACE", "")
-    # Only Kubernetes sends the UID. podman 4 also sends a pod name and a namespace.
+    # Recognise Kubernetes by the pod's UID, because podman 4 also sends a pod name and a namespace.
     if pod and namespace and args.get("K8S_POD_UID"):
         return pods.full_name(_cleaned(pod), _cleaned(namespace)), ()
     found = [fitted(name) for name in (pod, *_nomad_names(args)) if name]

@@ -1,8 +1,9 @@
 """Implements the CNI operations (SPEC.md 1.1.0) for the requests that the executable forwards.
 
-ADD and DEL use the same attach and detach as meshctl. DEL and GC find an endpoint by the key (configuration,
-container, interface), which is stored on this host, so they need neither the namespace nor prevResult. If
-that key was lost, DEL and CHECK identify the endpoint by its namespace (adopted.py).
+ADD and DEL use the same attach and detach as meshctl. This host stores each endpoint's owner: the names of
+the CNI configuration, the container and the interface. DEL and GC find an endpoint by its owner, so they need
+neither the namespace nor prevResult. If the stored owner was lost, DEL and CHECK identify the endpoint by the
+interface in the container's namespace (adopted.py).
 """
 
 import ipaddress
@@ -41,7 +42,7 @@ from meshd.state.networks.lan import LAN_DRIVERS, shares_parents_mac
 _log = structlog.get_logger("meshd.cni")
 
 BINARY = "application/octet-stream"
-START_S = 30.0  # how long ADD waits for the daemon to start: half of the executable's own timeout
+START_S = 30.0  # how long ADD waits for the daemon to start; half of the CNI executable's timeout
 CODES: tuple[tuple[type[MeshdError], Code], ...] = (
     (BadRequest, Code.INVALID),
     (NotFound, Code.INVALID),
@@ -122,7 +123,8 @@ class Cni:
             return await operation(self.cluster, call, config)
         owner = owner_of(call, config)
         if command == "DEL" and owner in self._adding:
-            self._adding[owner].cancel()  # the runtime has abandoned that ADD
+            # A DEL means that the runtime has abandoned its running ADD for this interface.
+            self._adding[owner].cancel()
         async with self.cluster.locks.call(str(owner)):
             if command == "DEL":
                 return await operation(self.cluster, call, config)
@@ -135,7 +137,7 @@ class Cni:
         raise CniRefusal(Code.AGAIN, what)
 
     async def _wait_for_start(self) -> None:
-        """Wait up to START_S for the daemon to be ready: at boot, podman does not repeat a failed ADD."""
+        """Wait up to START_S for the daemon to be ready, because podman does not retry a failed ADD."""
         with trio.move_on_after(START_S):
             while not self.cluster.ready:  # noqa: ASYNC110 - only during start-up
                 await trio.sleep(0.05)
@@ -149,7 +151,10 @@ def code_of(error: MeshdError) -> int:
 
 
 class Owner(NamedTuple):
-    """A runtime's key for an endpoint. No part is empty or contains "/"."""
+    """The three names by which a container runtime identifies an endpoint.
+
+    ``network`` is the name of the CNI configuration. No field is empty or contains "/".
+    """
 
     network: str
     container: str
@@ -166,12 +171,12 @@ def owned(tables: Tables) -> dict[Owner, EndpointId]:
 
 
 def find(tables: Tables, owner: Owner) -> EndpointId | None:
-    """Return the endpoint with this key, or None."""
+    """Return the endpoint that the container runtime identifies by ``owner``, or None."""
     return next(iter(tables.attachments.owned(str(owner))), None)
 
 
 def _siblings(cluster: Cluster, owner: Owner, cookie: int) -> list[EndpointId]:
-    """Return the other endpoints that CNI attached to the same container in the namespace `cookie`."""
+    """Return the container's other CNI endpoints in the network namespace with this ``cookie``."""
     return [
         id_
         for id_ in cluster.attachments.within(cluster.boot_id, cookie)
@@ -181,7 +186,7 @@ def _siblings(cluster: Cluster, owner: Owner, cookie: int) -> list[EndpointId]:
 
 
 def owner_of(call: CniCall, config: Config) -> Owner:
-    """Return the runtime's key for the endpoint in a call. Raises CniRefusal."""
+    """Return the configuration name, container id and interface name of a call. Raises CniRefusal."""
     return Owner(config.name, parse.container(call.environment), parse.ifname(call.environment))
 
 
@@ -191,7 +196,12 @@ def _netns_path(call: CniCall) -> str:
 
 
 async def _find_or_claim(cluster: Cluster, call: CniCall, config: Config) -> EndpointId | None:
-    """Find a call's endpoint, by its interface if its key was lost. Raises CniRefusal, Unavailable (disk)."""
+    """Return the endpoint that a CNI call refers to, or None.
+
+    If the endpoint's record was rebuilt after state loss, it lacks the container id. The endpoint is then
+    recognised by the container's interface, and the id is stored again. Raises CniRefusal, Unavailable
+    (disk).
+    """
     owner = owner_of(call, config)
     if call.link and find(cluster, owner) is None:
         await adopted.claim(cluster, call, config, str(owner), _netns_path(call))
@@ -208,7 +218,8 @@ async def _add(cluster: Cluster, call: CniCall, config: Config) -> bytes:
     await inherited.refresh(cluster, [*cluster.attachments.owned(str(owner))])
     there = find(cluster, owner)
     if there is not None and not await _is_here(cluster, there, seen, call.cookie):
-        # The container has a new namespace, or an ADD was interrupted before it moved the link.
+        # The existing endpoint is unusable: the container has a new namespace, or an earlier ADD was
+        # interrupted before it moved the interface into the container.
         await detach(cluster, there)
         there = None
     if there is None and seen.ifindex:
@@ -224,7 +235,8 @@ async def _add(cluster: Cluster, call: CniCall, config: Config) -> bytes:
     wanted, warnings = await check(asked.request), [*asked.warnings]
     requested, siblings = wanted.published, _siblings(cluster, owner, call.cookie)
     if requested and (why := publish.unfit(network)) is not None:
-        # Only warn: podman requests the ports on all of a container's networks, so another may publish them.
+        # Warn instead of failing. podman asks each of a container's networks to publish the ports, so another
+        # network may publish them.
         warnings.append(f"ports are not published on this network: {why.what.removeprefix('published: ')}")
         requested = ()
     wanted = wanted._replace(
@@ -256,7 +268,7 @@ async def _add(cluster: Cluster, call: CniCall, config: Config) -> bytes:
 
 
 def _check_network(network: Network, asked: AddRequest) -> None:
-    """Refuse a request that this kind of network cannot honour."""
+    """Raise CniRefusal if the network cannot provide a requested ingress limit or IPv6 address."""
     if asked.bandwidth.ingressrate and network.driver in LAN_DRIVERS:
         raise CniRefusal(
             Code.UNSUPPORTED,
@@ -280,7 +292,7 @@ async def _is_here(cluster: Cluster, id_: EndpointId, seen: inside.ContainerStat
 
 
 def _default_metric(found: Attached, asked: AddRequest) -> tuple[int | None, bool]:
-    """Return the metric of an endpoint's default routes, and whether they are the primary ones."""
+    """Return the metric of an endpoint's default routes, and whether the container should prefer them."""
     podman, ifname = asked.netavark, found.attachment.ifname
     if podman is not None and podman.metric is not None:
         # at least 1, because the kernel turns an IPv6 metric of 0 into 1024
@@ -301,9 +313,10 @@ def _plumbing(
     asked: AddRequest,
     former: Sequence[Way],
 ) -> tuple[list[inside.Step], Configured]:
-    """Return the steps for the executable to run in the namespace, and the resulting configuration.
+    """Return the steps that the CNI executable runs to configure the interface, and the outcome.
 
-    `former` is the container's source routing before ports were moved between its endpoints.
+    ``former`` holds the routing tables and rules that the container needed before this endpoint took over any
+    published ports from the container's other endpoints.
     """
     plumb, host_if = EndpointView(cluster).attached(found).plumb, found.attachment.host_if
     addresses = [ipaddress.ip_interface(text) for text in plumb.addresses]
@@ -316,7 +329,8 @@ def _plumbing(
         for each in (asked.netavark.routes if asked.netavark else ())
     ]
     ranked += static
-    # With source routing, replies are routed by the interface's own table, so copy the static routes there.
+    # With source routing, replies use a separate routing table for this interface. So copy podman's static
+    # routes into that table.
     own_ways = [way for way in plumb.ways if way.ifname == plumb.ifname]
     copies = [route._replace(table=way.table) for way in own_ways[:1] for route in static]
     created_there = found.created and call.pid and host_if != plumb.link
@@ -327,7 +341,8 @@ def _plumbing(
         moved=bool(seen.ifindex or created_there),
     )  # fmt: skip
     steps += routes.delete_stale_rules(former, plumb.ways)
-    # Always give a secondary interface source routing: a preferred default route may be added later.
+    # Always set up source routing if this interface does not have the preferred default route. Even if it is
+    # the only interface now, another with a better default route may be added later.
     ways = inside.ways_out(plumb.ifname, plumb.ways, ranked, seen, always=not is_way_out)
     # podman 4's bridge plugin adds a default route that beats ours at any metric, so force source routing.
     if not ways and asked.is_podman_4:
@@ -350,7 +365,8 @@ def _plumbing(
 async def _delete(cluster: Cluster, call: CniCall, config: Config) -> bytes:
     id_ = await _find_or_claim(cluster, call, config)
     if id_ is not None:
-        if NETAVARK in config.raw:  # podman's ports belong to the container, not to one of its networks
+        # podman's published ports belong to the container, so move them to another of its endpoints.
+        if NETAVARK in config.raw:
             cookie = cluster.attachments[id_].netns_cookie
             await ports.transfer(cluster, id_, _siblings(cluster, owner_of(call, config), cookie))
         await detach_ahead(cluster, id_)
@@ -360,13 +376,15 @@ async def _delete(cluster: Cluster, call: CniCall, config: Config) -> bytes:
 
 
 def _of_config(tables: Tables, config: Config) -> dict[tuple[str, str], EndpointId]:
-    """Return the endpoints that a configuration attached, by container and ifname."""
+    """Return the endpoints attached through this CNI configuration, by container id and interface name."""
     return {(of.container, of.ifname): id_ for of, id_ in owned(tables).items() if of.network == config.name}
 
 
 async def _collect(cluster: Cluster, _call: CniCall, config: Config) -> bytes:
-    kept = await trio.to_thread.run_sync(parse.valid, config)  # in a thread: it may list 10,000 containers
-    # If the runtime lists containers that have no record here, some records may be outdated (adopted.py).
+    # Parse in a thread, because the request may list 10,000 containers.
+    kept = await trio.to_thread.run_sync(parse.valid, config)
+    # If the runtime lists containers that this host has no record of, the records may have been restored from
+    # a backup. An endpoint that looks stale may then serve a newer container.
     unknown = kept - _of_config(cluster, config).keys()
     spared = await adopted.in_use_since_start(cluster) if unknown else set()
     # Call _of_config again, because endpoints may have changed while the kernel was being queried.
@@ -439,7 +457,7 @@ def _differences(cluster: Cluster, call: CniCall, config: Config, id_: EndpointI
 
 
 ANY_ENDPOINT = Attachment("", 0, "", "", host_if="", peer_if="")
-"""A placeholder without devices. STATUS passes it to find kernel errors that affect a whole network."""
+"""A dummy attachment without devices, with which STATUS finds kernel errors that affect a whole network."""
 
 
 async def _status(cluster: Cluster, _call: CniCall, config: Config) -> bytes:

@@ -1,4 +1,4 @@
-"""Decides which of a container's endpoints publishes its ports.
+"""Decides which of a container's endpoints gets the container's published ports.
 
 podman asks for all ports on each of a container's networks, in random order. A host port can forward to only
 one address. So regardless of that order, the endpoint with the lowest interface number gets the ports: eth0
@@ -32,14 +32,14 @@ def not_published_by(
 async def take_over(
     cluster: Cluster, id_: EndpointId, siblings: Sequence[EndpointId], asked: Sequence[Publication]
 ) -> None:
-    """Take over the requested ports from the container's endpoints with higher interface numbers."""
+    """Move the ports ``asked`` to endpoint ``id_`` from the container's endpoints with a higher ethN."""
     for sibling in siblings:
         if _order(cluster, id_) < _order(cluster, sibling):
             await _move(cluster, sibling, id_, asked)
 
 
 async def transfer(cluster: Cluster, id_: EndpointId, siblings: Sequence[EndpointId]) -> None:
-    """Move the ports of an endpoint that is about to be detached to the container's next suitable one.
+    """Before an endpoint is detached, move its published ports to the container's other endpoints.
 
     A failure is only logged, because a DEL must succeed even on a full disk.
     """
@@ -65,7 +65,7 @@ async def _move(
 
 
 def _order(tables: Tables, id_: EndpointId) -> tuple[float, str]:
-    endpoint = tables.endpoints.get(id_)  # it may have been detached meanwhile
+    endpoint = tables.endpoints.get(id_)  # None if the endpoint has been detached meanwhile
     return (rank(endpoint.ifname), endpoint.ifname) if endpoint else (float("inf"), "")
 
 

@@ -33,17 +33,20 @@ class CniCall(msgspec.Struct, frozen=True):
 
     environment: Mapping[str, str]  # CNI_*, except CNI_PATH
     config: bytes  # the executable's stdin
-    # The remaining fields are set only if the executable inspected the namespace, as for ADD and CHECK.
-    turn: int = 1  # 1, or 2 if the daemon asked the executable to inspect the namespace again
+    # The fields from here on are set only if the CNI executable inspected the container's namespace, as it
+    # does for ADD and CHECK.
+    turn: int = 1  # 1 for a first request; 2 if the daemon asked to have it repeated (``recheck``)
     cookie: int = 0  # the namespace's SO_NETNS_COOKIE
-    # Netlink replies from inside the namespace. ``link`` is empty if the interface does not exist.
+    # The kernel's netlink replies about the container's interface, addresses and routes. ``link`` is empty if
+    # the interface does not exist.
     link: bytes = b""
     addresses: bytes = b""
     routes: bytes = b""
     # The pid of the executable, which waits inside the network namespace. It is 0 if the executable is in
     # another PID namespace than the daemon.
     pid: int = 0
-    looks: bool = False  # whether the executable can be asked to fill in ``sockets`` (see ``whose``)
+    # Whether the daemon may ask the CNI executable which sockets the runtime holds for this container.
+    looks: bool = False
     sockets: Set[int] = frozenset()  # inodes of sockets by which the runtime reserves the container's ports
 
 
@@ -100,15 +103,16 @@ def done(
 
 
 def refused(code: int, what: str, hint: str) -> bytes:
-    """Answer with an error result."""
+    """Build an error response with a CNI error code, a message and a hint."""
     return _write([(b"F", "\0".join((str(code), _line(what), _line(hint))).encode())])
 
 
 def recheck() -> bytes:
     """Ask the executable to inspect the namespace and repeat its request.
 
-    ADD needs this if the interface that the executable saw is being deleted. DEL, which does not inspect the
-    namespace at first, needs it if the interface may be an adopted endpoint.
+    ADD needs this if the interface that the executable saw is being deleted. A first DEL request does not
+    describe the namespace. So DEL needs this if the endpoint may be one whose record was rebuilt after state
+    loss, which can only be recognised by its interface.
     """
     return _write([(b"a", b"")])
 
@@ -123,7 +127,7 @@ def _line(text: str) -> str:
 
 
 def queued(run_dir: Path) -> Iterator[tuple[Path, bytes]]:
-    """Yield the requests in QUEUE, oldest first. The caller removes each once it is done."""
+    """Yield the path and contents of each queued DEL, oldest first. The caller deletes the files."""
     folder = run_dir / QUEUE
     try:
         names = sorted(name for name in os.listdir(folder) if not name.startswith("."))

@@ -16,7 +16,8 @@ from meshd.model import text_ip
 
 PARTS = ("interfaces", "ips", "routes")
 LEGACY_VERSIONS = ("0.1.0", "0.2.0")
-VERSIONS_WITH_FAMILY = ("0.3.0", "0.3.1", "0.4.0")  # their results state the IP version of each address
+# In these CNI versions, a result states the IP version of each address.
+VERSIONS_WITH_FAMILY = ("0.3.0", "0.3.1", "0.4.0")
 
 
 class Interface(msgspec.Struct, frozen=True):
@@ -32,7 +33,8 @@ class Configured(msgspec.Struct, frozen=True):
     """The configuration that meshd gave a container."""
 
     interfaces: Sequence[Interface]
-    # The addresses of the last interface, each as (address with prefix length, gateway or "").
+    # The container's addresses, each as (address with prefix length, gateway or ""). They belong to the last
+    # element of ``interfaces``.
     ips: Sequence[tuple[str, str]]
     routes: Sequence[Route]
     dns: Dns
@@ -55,7 +57,7 @@ def previous(config: Config) -> dict[str, Any]:
 
 
 def result(config: Config, given: Configured) -> bytes:
-    """Encode the result: the entries of prevResult, then meshd's. Other keys are passed through."""
+    """Encode an ADD's result: prevResult, with meshd's interfaces, addresses and routes appended."""
     dns = {key: value for key, value in msgspec.to_builtins(given.dns).items() if value}
     if config.version in LEGACY_VERSIONS:
         return msgspec.json.encode({"cniVersion": config.version, **_by_family(given), "dns": dns}) + b"\n"
@@ -78,7 +80,7 @@ def result(config: Config, given: Configured) -> bytes:
 
 
 def _by_family(given: Configured) -> dict[str, Any]:
-    """Return `ip4` and `ip6` of a legacy result."""
+    """Return the fields `ip4` and `ip6`, which make up a result in CNI versions 0.1.0 and 0.2.0."""
     told: dict[str, Any] = {}
     for address, gateway in given.ips:
         version = _family(address)

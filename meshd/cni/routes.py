@@ -33,9 +33,10 @@ def delete_stale_rules(before: Sequence[Way], after: Sequence[Way]) -> list[Step
 
 
 def below_own_routes(ways: Sequence[Way]) -> list[Way]:
-    """Return ``ways`` without the routing rules (priority SERVERS) that override the main table's routes.
+    """Return the source routing ``ways`` without the rules that would override the container's routes.
 
-    The other rules override only its default routes, which is harmless in a container with one network.
+    The removed rules have the priority SERVERS, and take precedence over the whole main routing table. The
+    remaining rules override only default routes, which is harmless in a container with one network.
     """
     return [
         msgspec.structs.replace(way, rules=[rule for rule in way.rules if rule.priority != SERVERS])
@@ -56,9 +57,10 @@ def secondary_metric(ifname: str) -> int:
 
 
 def with_metric(routes: Sequence[Route], metric: int | None, seen: ContainerState) -> list[Route]:
-    """Give the default routes a metric (None: the kernel's), or the next free one if that is taken.
+    """Give the default routes the metric ``metric``, or the next higher one that no other route uses.
 
-    If the interface already has a default route, its metric is kept, so a repeated ADD changes nothing.
+    None stands for the kernel's default metric. If the interface already has a default route, that route's
+    metric is kept, so a repeated ADD changes nothing.
     """
     return [
         route if route.dst.prefixlen else route._replace(metric=_free_metric(route, metric, seen))

@@ -24,7 +24,7 @@ CNI_SOCKET_MODE = 0o600
 async def open_cni(
     cluster: Cluster, run_dir: Path, passed: Sequence[socket.socket] = (), loop: Loop | None = None
 ) -> tuple[ApiServer, Cni]:
-    """Listen on the CNI socket that systemd ``passed``, or else at ``run_dir``/cni.sock.
+    """Listen on the CNI socket from systemd (``passed``), or else at ``run_dir``/cni.sock.
 
     Only root may connect, because the daemon trusts the namespace that a caller names. Raises the errors of
     ``open_api``.

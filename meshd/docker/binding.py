@@ -43,7 +43,10 @@ OWNER = "docker"
 
 
 def owner(docker_network: str, docker_endpoint: str = "") -> str:
-    """Return a Docker endpoint's Attachment.owner. Without an endpoint, return the prefix for its network."""
+    """Return the string that identifies a Docker endpoint in its attachment record (Attachment.owner).
+
+    Without ``docker_endpoint``, the result is the prefix that all endpoints of the Docker network share.
+    """
     return f"{OWNER}/{docker_network}/{docker_endpoint}"
 
 
@@ -117,7 +120,10 @@ async def ensure(cluster: Cluster, docker_id: str) -> Item:
 
 
 def _asked(binding: DockerNetwork) -> NetworkRequest:
-    """Return the stored request for creating the network. Raises Conflict if a later version wrote it."""
+    """Return the stored request from which the meshd network can be recreated.
+
+    Raises Conflict if a newer version of meshd stored the request and this version cannot read it.
+    """
     try:
         return msgspec.json.decode(binding.request, type=NetworkRequest)
     except msgspec.ValidationError as error:
@@ -128,9 +134,10 @@ def _asked(binding: DockerNetwork) -> NetworkRequest:
 
 
 async def ensure_subnet(cluster: Cluster, cidr: str) -> Item | None:
-    """Return the network that has a subnet, recreating it if necessary, or None if there is none.
+    """Return the network with the subnet ``cidr``, or None. A removed network may be recreated.
 
-    Raises the errors of ``ensure``.
+    It is recreated if it was created for a Docker network that still exists on this host. Raises the errors
+    of ``ensure``.
     """
     for binding in _all_bound(cluster):
         if binding.request and any(subnet.cidr == cidr for subnet in binding.subnets):
@@ -141,7 +148,8 @@ async def ensure_subnet(cluster: Cluster, cidr: str) -> Item | None:
 def with_subnets(tables: Tables, cidrs: Sequence[str]) -> Item | None:
     """Find the network that has these subnets, possibly among others.
 
-    Raises Conflict if networks on different parents match, because Docker does not say which LAN it means.
+    Raises Conflict if the matching networks have different parent interfaces, because Docker does not say
+    which LAN it means.
     """
     found = _all_with(tables, cidrs)
     if len({parent_of(networks.facts(item)) for item in found}) > 1:
@@ -156,14 +164,14 @@ def with_subnets(tables: Tables, cidrs: Sequence[str]) -> Item | None:
 
 
 def _made_for(tables: Tables, binding: DockerNetwork) -> Item | None:
-    """Find the network that matches a Docker network's subnets and parent."""
+    """Find the meshd network that has a Docker network's subnets and parent interface."""
     parent = msgspec.json.decode(binding.request, type=dict[str, Any]).get("parent")
     found = _all_with(tables, [subnet.cidr for subnet in binding.subnets])
     return next((item for item in found if parent_of(networks.facts(item)) == parent), None)
 
 
 def _all_with(tables: Tables, cidrs: Sequence[str]) -> list[Item]:
-    """List the networks that have these subnets: those with local endpoints first, then by id.
+    """List the networks that have these subnets, sorted by id but with those used on this host first.
 
     There can be several if hosts created them during a partition.
     """
@@ -296,15 +304,16 @@ async def unbind(cluster: Cluster, docker_id: str) -> None:
 
 
 async def _remove(cluster: Cluster, binding: DockerNetwork) -> None:
-    """Remove the meshd network behind a Docker network, if any host created it for Docker.
+    """Remove the meshd network that a Docker network maps to, if any host created it for Docker.
 
-    If another host's engine still has the Docker network, its next container recreates the network.
+    If Docker on another host still has a network that maps to it, the next container there recreates the
+    meshd network.
     """
     item = _made_for(cluster, binding)
     if item is None or LABEL not in networks.facts(item).labels:
         return
     if all(_already(cluster, other.docker_id) != item for other in _all_bound(cluster)):
-        # This fails while other hosts have endpoints on the network. It is then removed by the last host on
-        # which the Docker network is deleted.
+        # The removal fails while other hosts have endpoints on the meshd network. The last host to delete its
+        # Docker network then removes the meshd network.
         with suppress(MeshdError):
             await remove_network(cluster, item.id.hex())

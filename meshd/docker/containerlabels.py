@@ -20,7 +20,10 @@ class LabelEffects(NamedTuple):
 
 
 def interpret(given: Mapping[str, str], networks: Mapping[EndpointId, Network]) -> LabelEffects:
-    """Interpret a container's own labels. ``networks`` has the network of each of its endpoints."""
+    """Derive endpoint labels and services from a container's labels, which exclude those of its image.
+
+    ``networks`` maps each of the container's endpoints to its network.
+    """
     compose = {key: given[key] for key in COMPOSE_LABELS if key in given}
     valid, problems = labels.split_invalid(labels.with_prefix(given, labels.CONTAINER_PREFIX) | compose)
     problems += [
@@ -41,10 +44,11 @@ def interpret(given: Mapping[str, str], networks: Mapping[EndpointId, Network]) 
 
 
 def _place(declaration: Declaration, networks: Mapping[EndpointId, Network]) -> dict[EndpointId, Declaration]:
-    """Choose the endpoints on whose networks a container's service label takes effect. Raises BadRequest.
+    """Return the service that a container's label declares, for each endpoint that it applies to.
 
     A host port can forward to only one network. So the service's ports are published only on the
-    alphabetically first network, preferring networks that are not internal.
+    alphabetically first network, preferring networks that are not internal. Raises BadRequest if the label
+    names a network that the container is not on.
     """
     ids = [id_ for id_, network in networks.items() if declaration.network in ("", network.name)]
     if not ids:

@@ -35,7 +35,10 @@ ALARM = AlarmKind("docker-names", check="names")
 
 
 class ContainerNames:
-    """Keeps endpoint names in step with Docker. ``wanted`` is set once a Docker endpoint exists."""
+    """Keeps endpoints' names up to date with Docker's.
+
+    ``run`` waits for the event ``wanted``, which is set once this host has a Docker endpoint.
+    """
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
@@ -75,7 +78,10 @@ class ContainerNames:
             log.info("cannot read container names for now", error=str(error), seldom=True)
 
     async def _follow(self) -> None:
-        """Apply each container's description, until the connection to the engine or namesender.py ends."""
+        """Copy containers' names, labels and health to their endpoints, until the connection ends.
+
+        The connection is either to Docker itself or to the helper program namesender.py.
+        """
         docker, sender = self._cluster.settings.docker, Path(self._cluster.settings.host.run_dir, SOCKET)
         source = engine.follow(docker.socket) if docker.names else _heard(sender)
         async with contextlib.aclosing(source):
@@ -91,7 +97,7 @@ class ContainerNames:
 
 
 async def _heard(path: Path) -> AsyncGenerator[list[ContainerFacts], None]:
-    """Yield the names that namesender.py sends, until it closes the connection.
+    """Yield the container descriptions from the helper program namesender.py, until it disconnects.
 
     Raises OSError, trio.BrokenResourceError, msgspec.DecodeError.
     """

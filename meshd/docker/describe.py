@@ -32,14 +32,14 @@ def may_be_dockers(attachment: Attachment) -> bool:
 
 
 class Describer:
-    """Copies Docker's information about containers to their endpoints, and reports labels without effect."""
+    """Copies Docker's information about containers to their endpoints, and reports unusable labels."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
         self._problems: dict[EndpointId, str] = {}
 
     async def apply(self, described: Sequence[ContainerFacts]) -> None:
-        """Update the endpoints of one container. Its endpoints on other drivers' networks are skipped."""
+        """Update one container's endpoints, skipping those on networks that meshd does not manage."""
         cluster = self._cluster
         found = {id_: called for called in described if (id_ := self._endpoint(called)) is not None}
         if not found:
@@ -72,7 +72,7 @@ class Describer:
             self.review()
 
     def review(self) -> None:
-        """Raise the alarm while a running container has a label without effect, else clear it."""
+        """Raise the docker-labels alarm if a running container has an unusable label, or else clear it."""
         endpoints = self._cluster.endpoints
         self._problems = {id_: text for id_, text in self._problems.items() if id_ in endpoints}
         hint = "correct the label and recreate the container"
@@ -83,7 +83,7 @@ class Describer:
         self._cluster.alarms.update(BAD_LABEL, next(alarms, None))
 
     def _endpoint(self, called: ContainerFacts) -> EndpointId | None:
-        """Find an endpoint by Docker's id or, if that was lost, by its MAC."""
+        """Find an endpoint by Docker's id. If meshd has lost that id with its state, find it by its MAC."""
         endpoints, by_mac = self._cluster.endpoints, []
         for id_, attachment in self._cluster.attachments.items():
             if id_ not in endpoints or not may_be_dockers(attachment):
@@ -96,7 +96,10 @@ class Describer:
 
 
 def _updated(called: ContainerFacts, known: Labels | None, service: str, endpoint: Endpoint) -> Endpoint:
-    """Return the endpoint with the name, aliases and health from Docker, and the labels ``known`` if any."""
+    """Return a copy of ``endpoint`` with the name, aliases and health that Docker reports in ``called``.
+
+    ``known`` replaces the labels unless it is None. The name of the container's ``service`` becomes an alias.
+    """
     name = called.name or endpoint.name
     aliases = dict.fromkeys((service, *called.aliases)) if service not in ("", name) else called.aliases
     return msgspec.structs.replace(

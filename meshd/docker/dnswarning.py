@@ -29,7 +29,8 @@ class DnsWarning:
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
         self._version = 0  # Docker's major version, or 0 while it is unknown
-        # The endpoints whose container inherits the host's resolvers, and whether each was logged yet.
+        # Has a key for each endpoint whose container inherits the host's resolvers. The value says whether
+        # the warning for that endpoint has been logged.
         self._logged: dict[EndpointId, bool] = {}
 
     def docker_is(self, version: int) -> None:

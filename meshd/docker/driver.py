@@ -47,22 +47,27 @@ ANY_POOLS = ("0.0.0.0/0", "::/0")
 NAME_SERVER_PREFIX = "169.254.53.52/31"
 """The destination of a container's route to meshd's name server.
 
-A network without a default route adds a /32 route to that server. Docker rejects duplicates, hence the /31.
+On a network without a default route, a container already gets a /32 route to the name server. Docker rejects
+two routes to one destination, so this route uses a /31.
 """
 
-PREFIX = "eth"  # Docker appends a number to name the container's interface, and does not report the result
+# Prefix of the container's interface name. Docker appends a number, and does not tell the driver which.
+PREFIX = "eth"
 ENDPOINT_OPTIONS = ("name", "alias", "allow", f"{labels.OPTION_PREFIX}KEY")
 """The keys accepted in an endpoint's ``--driver-opt``."""
 
 
 async def activate(cluster: Cluster, _ask: cnm.Empty) -> dict[str, object]:
-    """List the plugin's drivers. This call means that dockerd has started, so free its old reservations."""
+    """Answer Plugin.Activate with the list of drivers.
+
+    dockerd makes this call after it has started, so addresses reserved for an earlier dockerd are freed.
+    """
     reserved.expire(cluster, math.inf)
     return {"Implements": ["NetworkDriver", "IpamDriver"]}
 
 
 async def not_in_swarm(_cluster: Cluster, _ask: cnm.Empty) -> None:
-    """Refuse the calls that only Swarm managers make, to drivers with global scope."""
+    """Refuse a call from a Swarm manager. Swarm manages only drivers with global scope, unlike meshd's."""
     what = "meshd's networks have scope local: Swarm does not manage them"
     raise BadRequest(what, "run docker network create on each engine, with the same -o network=NAME")
 
@@ -151,7 +156,8 @@ async def create_endpoint(cluster: Cluster, ask: cnm.CreateEndpoint) -> cnm.Crea
 def _check_resolvers(cluster: Cluster, found: Attached, ask: cnm.CreateEndpoint) -> None:
     """Warn if the container will not find the cluster's names."""
     network, warning = networks.facts(found.network), cluster.part(ContainerNames).dns_warning
-    # Do not warn on internal networks (Docker omits their DNS_SERVERS) or LAN networks (no meshd DNS there).
+    # Do not warn on an internal network, for which Docker never reports the configured DNS servers. Nor on a
+    # macvlan or ipvlan network, whose containers do not use meshd's name server.
     if not (network.internal or network.driver in LAN_DRIVERS or (ask.Options or {}).get(cnm.DNS_SERVERS)):
         warning.inherits_resolvers(found.id)
     warning.review()
@@ -184,7 +190,10 @@ def own_options(said: Mapping[str, Any] | None, flag: str, known: Sequence[str])
 
 
 async def _replace(cluster: Cluster, network: Item, ips: Iterable[bytes], ask: cnm.CreateEndpoint) -> None:
-    """Detach stale endpoints that hold these addresses, which dockerd forgot because it was killed."""
+    """Detach the Docker network's other endpoints that hold any of ``ips``.
+
+    Such endpoints are stale: dockerd was killed, and forgot them without deleting them.
+    """
     others, mine = docker.owner(ask.NetworkID), docker.owner(ask.NetworkID, ask.EndpointID)
     for id_ in dict.fromkeys(id_ for ip in ips for id_ in who_has(cluster, network, ip)):
         attachment = cluster.attachments.get(id_)
@@ -213,8 +222,9 @@ async def delete_endpoint(cluster: Cluster, ask: cnm.OfEndpoint) -> cnm.Empty:
     if id_ is None:
         return cnm.Empty() if await _release_put_back(cluster, ask.NetworkID) else cnm.UNCHANGED
     await detach_ahead(cluster, id_)
-    # Docker does not retry a failed detach. So keep the endpoint in ``left`` until the detach has succeeded:
-    # while it is there, the periodic job in abandoned.py can still release it.
+    # Docker does not retry a failed detach. So the endpoint stays in ``left``, the set of endpoints whose
+    # container has stopped, until the detach has succeeded. The periodic job in abandoned.py releases the
+    # endpoints that remain in that set.
     cluster.locks.left.discard(id_)
     cluster.part(ContainerNames).dns_warning.review()
     return cnm.Empty()
@@ -274,10 +284,11 @@ async def join(cluster: Cluster, ask: cnm.Join) -> cnm.Joined:
 
 
 def _routes_name_server(cluster: Cluster, id_: EndpointId) -> bool:
-    """Return whether this endpoint adds the route to meshd's name server through its IPv4 gateway.
+    """Return whether this endpoint should give its container a route to meshd's name server.
 
-    The route keeps the server reachable if Docker gives the default route to another network. Only the first
-    suitable endpoint of a container adds it, and only if this daemon is the one that serves DNS on this host.
+    The route goes through the endpoint's IPv4 gateway. It keeps the name server reachable if Docker gives the
+    default route to another network. Only the first suitable endpoint of a container adds the route, and only
+    if this daemon serves DNS on this host.
 
     The host's resolvers get no such route. It would divert all traffic for them, not only DNS queries, and
     Docker would refuse to connect the container to any network whose subnet contains a resolver.
@@ -331,7 +342,7 @@ def live_endpoint(tables: Tables, docker_network: str, docker_endpoint: str) -> 
 
 
 async def leave(cluster: Cluster, ask: cnm.OfEndpoint) -> None:
-    """Note that the container's device returns to the host's namespace.
+    """Handle Leave: note that Docker is moving the container's interface back to the host's namespace.
 
     If DeleteEndpoint never follows, a periodic job finds the device there and releases the endpoint.
     """

@@ -1,8 +1,8 @@
 """Reads containers' names, labels and health from the Docker engine, and follows changes to them.
 
-It makes only GET requests, and passes on only the fields of ``ContainerFacts``, because a container's
-description also contains its secrets. For the same reason, it drops the labels that are meant for other
-programs.
+This module makes only GET requests. Docker's description of a container also contains the container's
+secrets, so only the fields of ``ContainerFacts`` are passed on. For the same reason, labels that are meant
+for other programs are dropped.
 """
 
 import contextlib
@@ -29,14 +29,14 @@ ALIASES_MAX = 64  # the most aliases that an endpoint's record (model.Endpoint) 
 
 T = TypeVar("T")
 NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,62}")
-SERVER = re.compile(rb"Docker/(\d{1,4})\.")  # the Server header of each response
+SERVER = re.compile(rb"Docker/(\d{1,4})\.")  # extracts Docker's major version from a response's Server header
 FILTERS = '{"type":["network","container"],"event":["connect","start","rename","health_status","kill","die"]}'
 
 LABEL_PREFIX = "meshd."
 COMPOSE_SERVICE = "com.docker.compose.service"
 COMPOSE_LABELS = (COMPOSE_SERVICE, "com.docker.compose.project")
 COMPOSE_ONE_OFF = "com.docker.compose.oneoff"  # "True" on the containers of `docker compose run`
-COMPOSE_HASH = "com.docker.compose.config-hash"  # Compose sets it on containers, but not on images
+COMPOSE_HASH = "com.docker.compose.config-hash"  # a label that Compose sets on containers, but not on images
 # Limits on the labels passed on for one container. The daemon later applies stricter ones.
 LABELS_MAX, LABEL_MAX_CHARS = 64, 1024
 HEALTH = (Health.STARTING, Health.HEALTHY, Health.UNHEALTHY)
@@ -47,14 +47,14 @@ class ContainerFacts(msgspec.Struct, frozen=True, omit_defaults=True):
     """The description of an endpoint's container."""
 
     endpoint: str  # Docker's id for the endpoint
-    name: str = ""  # "" if the endpoint keeps its current name
+    name: str = ""  # the endpoint's new name, or "" to keep its current name
     aliases: tuple[str, ...] = ()
     docker: int = 0  # the engine's major version, 0 if unknown
     # The labels for meshd that were set on the container rather than inherited from its image. None if the
     # image's labels could not be read.
     labels: dict[str, str] | None = {}
-    health: str = ""  # a value of readiness.Health
-    mac: str = ""  # identifies an endpoint whose Docker id was lost with meshd's state
+    health: str = ""  # the container's health, as a value of readiness.Health
+    mac: str = ""  # the interface's MAC; identifies the endpoint if meshd has lost Docker's id for it
 
 
 class Plugged(msgspec.Struct, frozen=True):
@@ -62,7 +62,8 @@ class Plugged(msgspec.Struct, frozen=True):
 
     EndpointID: str = ""
     Aliases: list[str] | None = None
-    # From Docker 25 on. Newer engines list the container's hostname and short id here instead of in Aliases.
+    # The container's DNS names on this network. Docker 25 and later list the container's hostname and short
+    # id here; earlier versions list them in Aliases.
     DNSNames: list[str] | None = None
     DriverOpts: dict[str, str] | None = None
     MacAddress: str = ""
@@ -75,7 +76,7 @@ class Settings(msgspec.Struct, frozen=True):
 
 
 class Configuration(msgspec.Struct, frozen=True):
-    """The configuration of a container or image. A container's includes its image's labels."""
+    """The configuration of a container or image. A container's labels include those of its image."""
 
     Labels: dict[str, str] | None = None
     StopSignal: str = ""
@@ -175,8 +176,9 @@ async def follow(path: str) -> AsyncGenerator[list[ContainerFacts], None]:
                 event = msgspec.json.decode(line, type=Event)
                 if event.Action == "die":
                     running.pop(event.container, None)
-                # Mark the endpoints as stopping at once, without the delay of inspecting the container. Until
-                # they are marked, services keep sending it requests, which are lost.
+                # If the signal stops the container, mark its endpoints as stopping at once, without the delay
+                # of inspecting it. Until then, services keep sending requests to the container, and those are
+                # lost.
                 elif event.Action == "kill":
                     if event.container in running:
                         yield running[event.container].signalled(event.Actor.Attributes.get("signal", ""))
@@ -188,7 +190,7 @@ async def follow(path: str) -> AsyncGenerator[list[ContainerFacts], None]:
 
 
 async def _inspect(path: str, container: str, version: int) -> _Running:
-    """Inspect a container. It has no endpoints if it no longer exists or the engine does not answer."""
+    """Inspect a container. The result lists no endpoints if the container is gone or Docker times out."""
     try:
         found = await _get(path, f"/containers/{quote(container, safe='')}/json", Container)
     except Refused:
@@ -210,7 +212,8 @@ async def _inspect(path: str, container: str, version: int) -> _Running:
 async def _own_labels(path: str, container: Container) -> dict[str, str] | None:
     """Return a container's meshd labels, except those from its image. None if the image cannot be read.
 
-    Otherwise an image's author could use labels to join a service, or to get past a network policy.
+    The image's labels are excluded, because the image's author could use them to join a service or to get
+    past a network policy.
     """
     labels = container.Config.Labels or {}
     if COMPOSE_HASH not in labels and not any(key.startswith(LABEL_PREFIX) for key in labels):
@@ -221,8 +224,9 @@ async def _own_labels(path: str, container: Container) -> dict[str, str] | None:
         return None
     inherited = (image.Config.Labels if image.Config else None) or {}
     own = {key: value for key, value in labels.items() if inherited.get(key) != value}
-    # Images built by Compose carry Compose's labels too, so accept those even if inherited, provided that
-    # Compose created the container. The container then has its own COMPOSE_HASH label.
+    # If Compose created the container, accept Compose's labels even if the image has the same ones, as images
+    # built by Compose do. Only a container that Compose created has a COMPOSE_HASH label that is not from its
+    # image.
     found = {key: labels[key] for key in (*COMPOSE_LABELS, COMPOSE_ONE_OFF) if key in labels}
     found = found if COMPOSE_HASH in own else {}
     found |= {key: value for key, value in own.items() if key.startswith(LABEL_PREFIX)}

@@ -84,7 +84,10 @@ async def request_pool(cluster: Cluster, ask: cnm.RequestPool) -> cnm.PoolGiven:
 
 
 def _subnet(item: Item, wanted: Prefix | None, family: int) -> Prefix:
-    """Return the network's ``wanted`` subnet, or its first of a family. Raises BadRequest, Conflict."""
+    """Return the network's subnet ``wanted`` or, if that is None, its first of IP version ``family``.
+
+    Raises BadRequest or Conflict if the network has no such subnet.
+    """
     name, subnets = networks.facts(item).name, [subnet.prefix for subnet in Layout.of(item).subnets]
     if wanted in subnets:
         return wanted
@@ -129,7 +132,8 @@ async def request_address(cluster: Cluster, ask: cnm.RequestAddress) -> dict[str
     length = pool.subnet.prefixlen
     if gateway:
         given = _as_gateway(item, pool.subnet, wanted)
-    # No network yet: Docker requests each --aux-address first. The new network will exclude that address.
+    # Docker requests each --aux-address before it creates the network. Nothing needs to be reserved, because
+    # the new network will exclude that address.
     elif item is None:
         if wanted is None:
             hint = "remove this network with docker network rm, then recreate it"
@@ -146,12 +150,14 @@ async def request_address(cluster: Cluster, ask: cnm.RequestAddress) -> dict[str
         )
         ip = next(ip for ip in found.allotted.ips if len(ip) * 8 == pool.subnet.max_prefixlen)
         given = ipaddress.ip_address(ip)
-        length = Layout.of(item).length_of(ip)  # if the pool is full, the address is from another subnet
+        # If the pool is full, the address is from another subnet of the network, whose prefix length may
+        # differ.
+        length = Layout.of(item).length_of(ip)
     return {"Address": f"{given}/{length}", "Data": {}}
 
 
 def _container_name(cluster: Cluster, ask: cnm.RequestAddress) -> str:
-    """Return the container's name, or "" if Docker does not pass it or an endpoint cannot have it."""
+    """Return the container's name, or "" if Docker does not pass it or it is not a valid endpoint name."""
     name = (ask.Options or {}).get(cnm.CONTAINER_NAME)
     if not isinstance(name, str):
         return ""
@@ -195,14 +201,16 @@ async def _give_up(cluster: Cluster, item: Item, ip: bytes) -> None:
             continue
         link = attachment.host_if
         if link.startswith(names.CONTAINER_DEVICE) and id_ not in cluster.locks.left:
-            continue  # the device is a macvlan or ipvlan inside the container, and too slow to look up
+            # Assume that a macvlan or ipvlan is still in use: looking for it inside the container is too
+            # slow.
+            continue
         there = await cluster.reconciler.in_kernel_thread(cluster.kernel.links_exist, [link])
         if link not in there or id_ in cluster.locks.left:
             await detach(cluster, id_, force=True)
 
 
 async def release_address(cluster: Cluster, ask: cnm.ReleaseAddress) -> None:
-    """Free an address, and detach any stale endpoint that Docker failed to delete and that still has it.
+    """Free an address. If a stale endpoint that Docker failed to delete still has it, detach that too.
 
     A request without a pool is ignored: meshd's network driver chose that address, and has already freed it.
     """

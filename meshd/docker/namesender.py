@@ -1,9 +1,9 @@
 """The program behind meshd-docker-names@.service, which sends Docker's container names to the daemon.
 
-It runs as root, because querying the engine needs that, and it accepts no input. It writes one line of JSON
-per container and exits when its connection closes. Putting the daemon into the docker group would need less
-code. But that would make the daemon equivalent to root, and meshd.service would not start on hosts without
-that group.
+The program runs as root, because querying Docker needs that, and it accepts no input. It writes one line of
+JSON per container and exits when its connection closes. Putting the daemon into the docker group would need
+less code. But that would make the daemon equivalent to root, and meshd.service would not start on hosts
+without that group.
 """
 
 import contextlib

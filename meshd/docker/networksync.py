@@ -38,12 +38,12 @@ class NetworkSync:
         self._retry_s = RETRY_S[0]
 
     def network_changed(self, _change: Change) -> None:
-        """React to a network of the cluster that was created, changed or removed."""
+        """Sync as soon as possible, because a network of the cluster was created, changed or removed."""
         self._due = 0.0
         self.start_if_due()
 
     def docker_changed(self, change: Change) -> None:
-        """Schedule a sync if a Docker network was deleted, unless a sync is running and may be the cause."""
+        """Schedule a sync if a Docker network was deleted, unless a running sync may have deleted it."""
         if change.item is None and not self._running:
             self._due = 0.0
 
@@ -58,7 +58,7 @@ class NetworkSync:
             cluster.background(self._sync)
 
     def _knows_all(self, now: float) -> bool:
-        """Return whether this host knows all networks: it is in sync, or is the cluster's only host."""
+        """Return whether this host knows all networks: its records match its peers', or it is alone."""
         cluster = self._cluster
         return cluster.node.in_sync(now) or (len(cluster.members) == 1 and not cluster.settings.gossip.seeds)
 
@@ -103,7 +103,8 @@ def _problem(output: bytes) -> Alarm | None:
     errors = [line.removeprefix("error: ") for line in lines if line.startswith("error: ")]
     if errors:
         return _alarm(errors[0] + (f" (and {len(errors) - 1} more)" if errors[1:] else ""))
-    if any(line.startswith("{") for line in lines):  # the JSON result
+    # The command prints its JSON result only if it ran to the end.
+    if any(line.startswith("{") for line in lines):
         return None
     return _alarm(lines[-1] if lines else "the command ended without a result")
 

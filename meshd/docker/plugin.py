@@ -30,7 +30,7 @@ class Method(NamedTuple):
 
     form: type[msgspec.Struct]  # the request type; if it is cnm.Empty, the body is not read
     call: Callable[[Cluster, Any], Awaitable[object]]  # returns the response, or None for an empty one
-    verb: str = ""  # the action in the audit log; "" if successful calls are not logged
+    verb: str = ""  # the call's name in the audit log; "" if successful calls are not logged
 
 
 def _always(answer: dict[str, Any]) -> Method:
@@ -42,7 +42,7 @@ def _always(answer: dict[str, Any]) -> Method:
 
 METHODS: dict[str, Method] = {
     "/Plugin.Activate": Method(cnm.Empty, driver.activate),
-    # Scope "global" would make the networks Swarm's, and Swarm does not accept this kind of driver.
+    # With Scope "global", Swarm would manage the networks, and Swarm does not accept this kind of driver.
     "/NetworkDriver.GetCapabilities": _always({"Scope": "local", "ConnectivityScope": "global"}),
     "/NetworkDriver.CreateNetwork": Method(cnm.CreateNetwork, driver.create_network, "docker-network-create"),
     "/NetworkDriver.DeleteNetwork": Method(cnm.OfNetwork, driver.delete_network, "docker-network-remove"),
@@ -76,8 +76,8 @@ class PoolsAsked:
     """Detects Docker requesting the same pool in an endless loop.
 
     Without --subnet, Docker repeats the request until it gets a pool that overlaps none of the host's routes
-    or name servers. meshd always answers with the named network's subnet, so the loop never ends if that
-    subnet overlaps one.
+    or name servers. If --ipam-opt names a network, meshd always answers with that network's subnet. So if the
+    subnet overlaps a route or name server, the loop never ends.
     """
 
     def __init__(self) -> None:

@@ -45,7 +45,11 @@ async def program(cluster: Cluster, ask: cnm.External) -> cnm.Empty:
 
 
 async def revoke(cluster: Cluster, ask: cnm.OfEndpoint) -> cnm.Empty:
-    """Unpublish an endpoint's ports, or move them to the container's endpoint for the other IP family."""
+    """Unpublish an endpoint's ports.
+
+    If another endpoint of the container publishes the ports in the other IP family, it takes over both
+    families.
+    """
     id_ = docker.endpoint_of(cluster, ask.NetworkID, ask.EndpointID)
     if id_ is None or id_ not in cluster.endpoints or not cluster.endpoints[id_].published:
         return cnm.UNCHANGED
@@ -57,7 +61,7 @@ async def revoke(cluster: Cluster, ask: cnm.OfEndpoint) -> cnm.Empty:
 
 
 def _other_gateway(tables: Tables, id_: EndpointId) -> EndpointId | None:
-    """Return the container's endpoint on another network that publishes ports, if there is one."""
+    """Return another endpoint of the container that has published ports and is on a different network."""
     network = tables.endpoints[id_].network
     for sibling in tables.attachments.beside(tables.attachments[id_]):
         endpoint = tables.endpoints.get(sibling)

@@ -41,7 +41,10 @@ class OfNetwork(msgspec.Struct, frozen=True):
 
 
 class CreateNetwork(OfNetwork, frozen=True):
-    """``Options`` holds Docker's own labels, with the user's -o options nested under GENERIC."""
+    """The request of CreateNetwork.
+
+    ``Options`` holds Docker's own options. The user's -o options are nested in it under the key GENERIC.
+    """
 
     Options: Labels | None = None
     IPv4Data: Annotated[list[PoolData], msgspec.Meta(max_length=8)] | None = None
@@ -63,14 +66,14 @@ class Addresses(msgspec.Struct, frozen=True):
 
 
 class CreateEndpoint(OfEndpoint, frozen=True):
-    """``Options`` holds Docker's own labels and the user's --driver-opt keys, side by side."""
+    """The request of CreateEndpoint. ``Options`` mixes Docker's own options with those of --driver-opt."""
 
     Interface: Addresses | None = None
     Options: Labels | None = None
 
 
 class Join(OfEndpoint, frozen=True):
-    """``SandboxKey`` is the network namespace's path, as seen in dockerd's mount namespace."""
+    """The request of Join. ``SandboxKey`` is the path of the container's namespace, as dockerd sees it."""
 
     SandboxKey: Annotated[str, msgspec.Meta(max_length=4096)] = ""
 
@@ -80,10 +83,10 @@ class Binding(msgspec.Struct, frozen=True):
 
     Proto: Annotated[int, msgspec.Meta(ge=0, le=255)]  # the IP protocol number
     Port: Annotated[int, msgspec.Meta(ge=1, le=65535)]
-    # 0 means any port. Otherwise, the first free port from HostPort to HostPortEnd is used.
+    # The first free host port from HostPort to HostPortEnd is used. If HostPort is 0, any free port is.
     HostPort: Annotated[int, msgspec.Meta(ge=0, le=65535)] = 0
     HostPortEnd: Annotated[int, msgspec.Meta(ge=0, le=65535)] = 0
-    HostIP: Text = ""  # "" for all of this host's addresses
+    HostIP: Text = ""  # the host address to publish on, or "" for all of this host's addresses
 
 
 class External(OfEndpoint, frozen=True):
@@ -118,13 +121,14 @@ class ReleaseAddress(msgspec.Struct, frozen=True):
 
 
 GENERIC = "com.docker.network.generic"
-IPV4 = "com.docker.network.enable_ipv4"  # from Docker 28 on
+IPV4 = "com.docker.network.enable_ipv4"  # an option of CreateNetwork that only Docker 28 and later send
 IPV6 = "com.docker.network.enable_ipv6"
 INTERNAL = "com.docker.network.internal"
 PORTMAP = "com.docker.network.portmap"
 # Docker sets this option if the container's IPv6 gateway is on another network.
 IPV4_GATEWAY_ONLY = "com.docker.network.driver.private.no_proxy_6to4"
-CONTAINER_NAME = "com.docker.network.endpoint.name"  # in RequestAddress, from Docker 29 on
+# An option of RequestAddress that only Docker 29 and later send.
+CONTAINER_NAME = "com.docker.network.endpoint.name"
 # Docker sets this option only if --dns or daemon.json names DNS servers.
 DNS_SERVERS = "com.docker.network.endpoint.dnsservers"
 IFNAME = "com.docker.network.endpoint.ifname"
@@ -141,7 +145,7 @@ class CreatedEndpoint(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class MovedDevice(msgspec.Struct, frozen=True):
-    """The device ``SrcName``, which dockerd moves and renames to ``DstPrefix`` plus a number."""
+    """A device, ``SrcName``, that dockerd moves into the container and names ``DstPrefix`` plus a number."""
 
     SrcName: str
     DstPrefix: str
@@ -162,7 +166,7 @@ class Joined(msgspec.Struct, frozen=True, omit_defaults=True):
     Gateway: str = ""
     GatewayIPv6: str = ""
     StaticRoutes: tuple[StaticRoute, ...] = ()
-    # Stops Docker from silently adding a second network if this one has no gateway.
+    # If true, Docker does not connect the container to a second network to give it a gateway.
     DisableGatewayService: bool = False
 
 

@@ -53,7 +53,7 @@ class DockerServer:
         self._serving: ApiServer | None = None
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Serve on the socket from systemd, or else at ``path`` once Docker has created its directory.
+        """Serve on the socket that systemd passed, or else create the socket once its directory exists.
 
         ``task_status.started()`` is called once the server is serving, or has found that it cannot serve yet.
         """
@@ -72,7 +72,11 @@ class DockerServer:
         await self._serving.serve(task_status)
 
     def _stand(self) -> Listeners | None:
-        """Start listening. Return None after reporting a failure, or if Docker's directory is missing."""
+        """Start listening, and return the listeners.
+
+        Returns None if Docker's plugin directory is missing, or if listening fails. A failure is also
+        reported.
+        """
         try:
             if not self._passed and not Path(self._path).parent.is_dir():
                 return None

@@ -156,7 +156,8 @@ def attach_to(client: Client, namespace: Namespace, network: str, wanted: dict[s
     status = 0
     with signals_raised() as interrupts:
         try:
-            # Defer signals until the response arrives: a rollback needs the endpoint's id from it.
+            # Defer signals until the response arrives, because a rollback needs the endpoint's id from the
+            # response.
             with interrupts.deferred():
                 status, made = _ask(client, namespace, body)
             configure(client, made, namespace)
@@ -185,8 +186,9 @@ def _default_ifname(client: Client, namespace: Namespace, network: str) -> str:
 def _ask(client: Client, namespace: Namespace, body: dict[str, Any]) -> tuple[int, dict[str, Any]]:
     """Send the attach request from a thread inside the namespace.
 
-    Given that thread's id, the daemon creates the interface directly in the namespace, which saves a move of
-    8-15 ms. A daemon in another PID namespace cannot use the id, so the interface is then moved afterwards.
+    The request contains the thread's id, which lets the daemon create the interface directly in the
+    namespace. That saves the 8-15 ms that moving the interface takes. A daemon in another PID namespace
+    cannot use the id, so it creates the interface on the host, and meshctl moves it.
     """
 
     def ask() -> tuple[int, dict[str, Any]]:

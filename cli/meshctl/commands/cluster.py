@@ -12,7 +12,7 @@ from meshctl.output import Invocation
 from meshctl.table import measure, pairs, printable, table
 
 NOTES = ("self", "degraded", "restarting", "draining")
-DRIFT = ("missing", "stale")  # the kinds of difference that make `meshctl diff` fail; "foreign" does not
+DRIFT = ("missing", "stale")  # `meshctl diff` fails on these differences, but not on other programs' objects
 
 
 def _address(member: Record) -> str | None:

@@ -19,7 +19,8 @@ from meshctl.setup import systemd
 NAMES = Listing(Column("NAME", "name", cut=True), Column("ADDRESSES", "addresses"))
 RESOLVED = "systemd-resolved"
 ADDRESS = "169.254.53.53"
-DEVICE, PEER = "moresolved", "mpresolved"  # meshd's name prefixes make network managers ignore them
+# The two ends of a veth pair. meshd's drop-in files make network managers ignore these names.
+DEVICE, PEER = "moresolved", "mpresolved"
 DEVICES = Path("/sys/class/net")
 SETTINGS = {
     "default-route": "no", "domain": "~mesh.internal", "llmnr": "no", "mdns": "no", "dnssec": "no",
@@ -83,7 +84,7 @@ def host(invocation: Invocation) -> None:
 
 
 def _make_device() -> None:
-    """Create or repair the interface for meshd's per-link settings in systemd-resolved. Raises Failed.
+    """Create or repair the interface to which systemd-resolved ties meshd's DNS settings. Raises Failed.
 
     It is a veth pair, because systemd-resolved ignores the loopback device and devices without carrier.
     Earlier versions created an empty bridge, which loses its carrier for good when udev changes its MAC.

@@ -17,7 +17,7 @@ from meshctl.report import note, report
 from meshctl.table import printable
 
 BUILT_IN = ("bridge", "none", "host")
-"""Docker's built-in networks. In meshd, ``bridge`` is a network too; ``none`` and ``host`` are reserved."""
+"""The names of Docker's built-in networks. meshd has its own ``bridge``, and reserves the other two."""
 CREATED_BY_DOCKER = "com.docker.network.id"
 """The label that marks a cluster network as created by `docker network create`.
 
@@ -171,7 +171,7 @@ def _missing(client: Client, present: list[dict[str, Any]]) -> list[str]:
 
 
 def _is_obsolete(client: Client, network: dict[str, Any]) -> bool:
-    """Return whether a Docker network's counterpart in the cluster was removed, or replaced by another."""
+    """Return whether a Docker network's meshd network was removed, or now has other subnets or gateways."""
     try:
         found = client.get("networks", network["Options"]["network"])
     except Failed as error:
@@ -259,7 +259,7 @@ def command_line(found: dict[str, Any], host: str | None, name: str | None) -> l
 
 
 def _failed(done: subprocess.CompletedProcess[str], otherwise: str = "") -> Failed:
-    """Build an error from docker's stderr. If that is empty, use ``otherwise``, or else the exit status."""
+    """Build an error from docker's stderr, falling back to ``otherwise`` and then to the exit status."""
     words, hint = done.stderr, ""
     if "plugin" in words and "not found" in words:
         hint = (

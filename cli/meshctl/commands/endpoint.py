@@ -20,7 +20,8 @@ RUNTIME_ID = 12  # container ids are shortened to this length, as runtimes do
 SHORT_ID = 8  # errors shorten endpoint ids to this length; `endpoint inspect` accepts such a prefix
 SHOWN = 5  # maximum number of endpoints listed in an error
 WAIT_S = 60.0
-FIRST_PAUSE_S = 0.1  # delay before connections are first counted, to include those still being opened
+# How long a drain waits before it first counts connections, so that those still being opened are included.
+FIRST_PAUSE_S = 0.1
 LONGEST_PAUSE_S = 1.0
 
 
@@ -140,7 +141,10 @@ def _set_draining(client: Client, name: str, where: dict[str, str | None], actio
 
 
 def wait_until_idle(client: Client, endpoint: str, timeout_s: float) -> dict[str, Any]:
-    """Poll until no host has a connection to the endpoint, or the time is up. Return the last count."""
+    """Poll until no host has a connection to the endpoint, or until the timeout.
+
+    Returns the daemon's last response, which has the number of open connections.
+    """
     deadline, pause = time.monotonic() + timeout_s, FIRST_PAUSE_S
     while True:
         time.sleep(pause)

@@ -18,7 +18,7 @@ from meshctl.table import escaped, moment, printable
 
 SHORT_ID = 8  # ids are shortened to this length; other commands accept such a prefix
 ID = re.compile(r"[0-9a-f]{32}")
-REPEATED = 512  # the daemon replays at most this many events to a client that reconnects
+REPEATED = 512  # the daemon resends at most this many past events to a client that reconnects
 RESTART_S = 60.0  # how long to wait for a daemon to restart
 AGAIN_S = 0.2
 

@@ -9,11 +9,15 @@ from meshctl.listing import Record
 
 FLOWS_MAX = 30  # maximum number of flows drawn for one network
 PORTS_MAX = 4  # maximum number of ports listed for one flow
-VERDICTS = ("dropped", "audit", "allowed")  # sort order; beyond FLOWS_MAX, allowed flows are omitted first
+# The sort order of flows. Only the first FLOWS_MAX are drawn, so allowed flows are the first to be omitted.
+VERDICTS = ("dropped", "audit", "allowed")
 
 
 def fetch(client: Client) -> dict[str, Any]:
-    """Fetch the flows of all networks with isolated endpoints. A daemon too old for policy yields none."""
+    """Fetch the allowed and denied flows of all networks that have isolated endpoints.
+
+    There are none if the daemon is too old to support network policy.
+    """
     try:
         entries = client.get("policy")
     except Failed:

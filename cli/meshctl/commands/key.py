@@ -116,7 +116,7 @@ def expel(invocation: Invocation, host: str, without: tuple[str, ...], leave_out
     """
     client = invocation.client
     draft = client.get("expel", host, without=" ".join(without) or None)
-    if "staying" in draft:  # older daemons do not send this list
+    if "staying" in draft:  # the hosts that remain members; older daemons do not send this list
         _show_roll(draft)
     # Only list the endpoints. Asking for the operator code below serves as the confirmation.
     cutoff.confirm(invocation, draft["id"], yes=True)

@@ -84,7 +84,8 @@ def leave(invocation: Invocation, yes: bool) -> None:
         with progress("leaving the cluster"):
             _, found = invocation.client.post("leave")
             if invocation.socket == UNITS_SOCKET:
-                systemd.wait_left()  # so that an immediate `meshctl join` does not reach the exiting daemon
+                # Wait for the daemon to exit, so that an immediate `meshctl join` cannot reach it.
+                systemd.wait_left()
     except Unreachable:
         if invocation.socket != UNITS_SOCKET or not systemd.has_left():
             raise

@@ -112,11 +112,11 @@ PARTS: dict[str, Callable[[Client], dict[str, Any]]] = {
     "checks": _checks,
     "flows": flows.fetch,
 }
-"""The page's data, split into parts by how often it changes."""
+"""The functions that fetch the parts of the page's data. The data is split by how often it changes."""
 
 
 def page(parts: dict[str, Any]) -> str:
-    """Render the page with ``parts`` embedded. If ``parts`` is empty, the page polls its server for them."""
+    """Render the page with the data ``parts`` embedded. Without any, the page polls its server for data."""
     template = resources.files("meshctl.commands").joinpath("map.html").read_text("utf-8")
     # Escape "<", so that a user-supplied name cannot close the page's <script> element.
     data = json.dumps(parts, separators=(",", ":")).replace("<", "\\u003c")

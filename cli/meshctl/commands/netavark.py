@@ -80,7 +80,10 @@ def serve(ctx: click.Context, invocation: Invocation, verb: str, netns: str) -> 
 
 
 def call(command: str, asked: dict[str, Any], netns: str, api: str) -> str:
-    """Run a CNI operation, which may leave this process in the container's netns. Raises Fail or OSError."""
+    """Run a CNI operation. This process may be in the container's network namespace afterwards.
+
+    Raises the CNI plugin's Fail, or OSError.
+    """
     network, options = asked["network"], asked["network_options"]
     variables = {
         "CNI_COMMAND": command,

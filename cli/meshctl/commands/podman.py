@@ -25,7 +25,7 @@ METRIC_MAX = 2**31
 def create_network(client: Client, wanted: dict[str, Any]) -> dict[str, Any]:
     """Create the cluster's network unless it exists, and return the JSON for podman to store. Raises Failed.
 
-    That JSON has no subnets, because meshd assigns the addresses.
+    The returned JSON has no subnets, because meshd assigns the addresses, not podman.
     """
     options = wanted.get("options") or {}
     name = options.get("network", wanted["name"])
@@ -151,7 +151,7 @@ def _shown(value: object) -> str:
 
 
 def _check_routes(wanted: dict[str, Any], subnets: list[str]) -> None:
-    """Raise Failed for an unusable --route now, rather than let every container fail to start."""
+    """Raise Failed if a --route is unusable. Otherwise, every container would later fail to start."""
     for route in wanted.get("routes") or []:
         what = f"--route {route['destination']}"
         if not route.get("gateway"):

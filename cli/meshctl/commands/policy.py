@@ -19,7 +19,11 @@ END = Name("endpoints", "services")
 
 
 def _end(entry: Record, key: str, direction: str) -> object:
-    """Return a table row's FROM or TO cell. An isolation's selector is FROM for egress and TO for ingress."""
+    """Return the FROM or TO cell for a rule or isolation in `meshctl policy ls`.
+
+    An isolation has only one selector. It is shown under FROM if it isolates egress, and under TO for
+    ingress.
+    """
     return entry["select"] if entry["direction"] == direction else entry[key]
 
 

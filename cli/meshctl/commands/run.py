@@ -23,8 +23,8 @@ from meshctl.params import NETWORK
 from meshctl.report import report, say
 
 COMMAND_LINE = "meshctl.commands.run:argv"
-# How long a service backend may finish its connections before it gets a stop signal. Process supervisors send
-# SIGKILL after 10 s.
+# How long meshctl delays a stop signal so that a service backend can finish its connections. This must be
+# well below the 10 s after which process supervisors send SIGKILL.
 DRAIN_S = 3.0
 DRAIN_LIMIT_S = DRAIN_S + 1.0  # a stop signal is forwarded after this long, even if the daemon hangs
 WITHOUT_ENDPOINT = {

@@ -68,7 +68,10 @@ def trace(ctx: click.Context, source: str, target: str, port: int | None, udp: b
 def _trace(
     client: Client, source: str, target: str, port: int | None, *, udp: bool = False
 ) -> tuple[dict[str, Any], dict[str, Any] | None, dict[str, Any]]:
-    """Trace one path. Return its ends, the result of the probes if any were sent, and the verdict."""
+    """Trace one path. Return a description of its source and target, the probe results and the verdict.
+
+    The probe results are None if no probes were sent.
+    """
     asked: dict[str, Any] = {"from": source, "to": target}
     ends = client.get("trace", **asked)
     asked |= {"port": port or ends.get("port") or 0} | ({"udp": True} if udp else {})
@@ -79,7 +82,10 @@ def _trace(
 def _trace_dns_name(
     client: Client, source: str, name: str, port: int | None, *, udp: bool
 ) -> dict[str, Any] | None:
-    """Resolve a DNS name in the source container, and trace the path to it. None if that is impossible."""
+    """Resolve a DNS name in the source container, trace the path to its address, and return the verdict.
+
+    Returns None if we are not root, ``name`` is not a DNS name, or the container cannot be entered.
+    """
     if os.geteuid() or not DNS_NAME.fullmatch(name):
         return None
     end = client.get("trace", **{"from": source, "to": MESHD})["source"]

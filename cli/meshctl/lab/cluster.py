@@ -30,7 +30,8 @@ class Lab:
         self.id = lab
         self.underlay = underlay
         self.lan = wires.lan_namespace(lab)
-        # Extra bind mounts (source -> mount point). A daemon gets them when it starts.
+        # Extra bind mounts (source -> mount point) for the daemons. A change takes effect when a daemon next
+        # starts.
         self.mounts: dict[Path, Path] = {}
         self.hosts = [Host(self, number) for number in range(1, hosts + 1)]
 
@@ -153,7 +154,7 @@ class Lab:
         for name in ("lab.json", "lab.json.new", OPERATOR_CODE):
             (self.dir / name).unlink(missing_ok=True)
         with suppress(OSError):
-            self.dir.rmdir()  # fails if the directory contains other files
+            self.dir.rmdir()  # this fails, and so keeps the directory, if it has files that are not the lab's
 
 
 def here() -> Host | None:

@@ -17,7 +17,7 @@ from meshctl.lab.files import LAB_UID, inside
 from meshctl.setup import private_paths
 
 NOT_ON_HOSTS = "rich"
-"""A development package that is hidden from the daemon. Real hosts lack it, and structlog would import it."""
+"""A package that is hidden from the daemon, because real hosts lack it and structlog would import it."""
 
 SCRIPT = f"""
 while [ "$1" != -- ]; do
@@ -32,7 +32,8 @@ exec "$@"
 """
 """A shell script that sets up the daemon's mounts and then executes the daemon.
 
-Its arguments are pairs of source and mount point, ``--``, ``private_paths.words``, ``--``, and the command.
+Its arguments are three groups, separated by ``--``: pairs of source and mount point to bind-mount, the
+private directories to expose (from ``private_paths.words``), and the daemon's command line.
 """
 
 PASSING = """
@@ -49,7 +50,8 @@ os.execvp(sys.argv[2], sys.argv[2:])
 Its arguments are the comma-separated descriptors and the command.
 """
 
-# Sockets are first duplicated to this descriptor or above, so that moving them to 3, 4, ... overwrites none.
+# The sockets for the daemon are first duplicated to this descriptor or above. Moving one to 3, 4, ... then
+# cannot overwrite another.
 FIRST_PASSED_FD = 100
 
 
@@ -72,7 +74,7 @@ def start(
     package: Path | None = None,
     manager: Manager | None = None,
 ) -> subprocess.Popen[bytes]:
-    """Start a daemon in the namespaces of the process ``keeper``, and append its output to ``log``.
+    """Start a daemon in the namespaces of the process with pid ``keeper``. Its output goes to ``log``.
 
     ``mounts`` maps directories to mount points that only the daemon sees. ``package`` is a ``meshd``
     directory to run instead of the installed one. Raises Failed if the daemon's user cannot read the code.

@@ -80,11 +80,11 @@ def remove_cgroups(host: Host) -> None:
 
     def removed() -> bool:
         for folder, _, _ in (each for tree in trees for each in os.walk(tree, topdown=False)):
-            with suppress(OSError):  # the cgroup still has processes
+            with suppress(OSError):  # rmdir fails while the cgroup still has processes
                 os.rmdir(folder)
         return not any(tree.exists() for tree in trees)
 
-    with suppress(Failed):  # an empty control group does no harm
+    with suppress(Failed):  # on a timeout, leave the control groups behind: they do no harm
         wait_for(f"the containers of {host.name} have exited", END_S, removed)
 
 

@@ -19,9 +19,13 @@ from meshctl.errors import Failed
 
 LAB_UID = 64747  # uid of the user meshd on lab hosts, from a range that Debian rarely assigns
 ROOT = Path("/run/meshd-lab")  # readable by all users, and removed at the next boot
-RESOLVER = Path("/etc/resolv.conf")  # often a link into /run
+# This file is often a symlink into /run, which starts empty on a lab host.
+RESOLVER = Path("/etc/resolv.conf")
 OF_RUNTIMES = re.compile(r"/var/lib/(containerd|containers|docker|kubelet)/")
-"""Paths of container runtimes' mounts. A lab skips them, or the runtime could not unmount them."""
+"""Matches the mounts of container runtimes.
+
+Lab hosts do not get these mounts, because a copy would keep the runtime from unmounting them.
+"""
 
 KEEP = """
 name=$1 folder=$2 user=$3
@@ -148,7 +152,7 @@ def keep(namespace: str, name: str, folder: Path) -> subprocess.Popen[str]:
 
 
 def ready(keeper: subprocess.Popen[str]) -> None:
-    """Wait until the process from ``keep`` has set up its mounts. Raises Failed with its error message."""
+    """Wait until a lab host's keeper process has set up the mounts. Raises Failed with its error message."""
     assert keeper.stdout is not None and keeper.stderr is not None  # noqa: S101, PT018
     with keeper.stdout, keeper.stderr:
         if not keeper.stdout.readline():
@@ -168,7 +172,7 @@ def enter(keeper: int, *command: str) -> list[str]:
 
 
 def inside(keeper: int) -> list[str]:
-    """Return the argv prefix that runs a command in the host's namespaces."""
+    """Return the argv prefix that runs a command in the namespaces of the process with pid ``keeper``."""
     return ["nsenter", f"--target={keeper}", "--mount", "--uts", "--net", "--"]
 
 

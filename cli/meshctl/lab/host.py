@@ -19,8 +19,8 @@ from meshctl.setup import operator
 from meshctl.setup.files import toml
 
 # Timeouts for a busy machine. On an idle one, each of these steps takes a second or less.
-START_S = 60.0  # for a daemon to become ready; an early exit is reported at once
-MEET_S = 60.0  # for all hosts to see each other
+START_S = 60.0  # timeout for a daemon to become ready; an early exit is reported at once
+MEET_S = 60.0  # timeout for all hosts to see each other
 # Timeout for an update to reach a host's kernel. It is shorter than the interval of the daemon's periodic
 # repair (RECONCILE_S), which would otherwise hide a lost update.
 SETTLE_S = 25.0
@@ -132,7 +132,7 @@ class Host:
         return [*files.inside(self.keeper), *command]
 
     def typed(self, *command: str) -> list[str]:
-        """Like ``argv``, but keep the current directory, and report an unknown command as a shell would."""
+        """Return the argv that runs ``command`` on this host as a shell would, in the current directory."""
         return files.enter(self.keeper, *command)
 
     def run(self, *command: str, timeout: float = 60.0) -> subprocess.CompletedProcess[str]:
@@ -176,7 +176,7 @@ class Host:
         daemon.give(path.parent)
 
     def begin(self, package: Path | None = None, manager: daemon.Manager | None = None) -> None:
-        """Start the daemon without waiting for it. ``package``, ``manager``: see daemon.start."""
+        """Start the daemon without waiting for it. The arguments are passed to ``daemon.start``."""
         if self.alive:
             raise Failed(f"meshd is already running on {self.name}, pid {self.pid}")
         if self._process is not None:
@@ -236,7 +236,7 @@ class Host:
         wait_for(what, SETTLE_S, so)
 
     def start(self, package: Path | None = None, manager: daemon.Manager | None = None) -> None:
-        """Start the daemon and wait until it is ready. ``package``, ``manager``: see daemon.start."""
+        """Start the daemon and wait until it is ready. The arguments are passed to ``daemon.start``."""
         self.begin(package, manager)
         self.wait_ready()
 

@@ -15,9 +15,10 @@ from meshctl.lab import files
 NAMED = Path("/run/netns")
 UNDERLAY_MTU = 1500
 IPV6_MTU_MIN = 1280  # RFC 8200; the kernel disables IPv6 on a device with a smaller MTU
-IPV6_SETTINGS = Path("/proc/sys/net/ipv6")  # missing after a boot with ipv6.disable=1
+IPV6_SETTINGS = Path("/proc/sys/net/ipv6")  # this directory is missing after a boot with ipv6.disable=1
 LAN_BRIDGE = "br0"
-# The LAN bridge's host number, as in 192.0.2.254. It is the hosts' gateway, and represents the outside world.
+# The last part of the LAN bridge's address, as in 192.0.2.254. That address is the hosts' gateway, and
+# represents the outside world.
 GATEWAY_NUMBER = 254
 
 

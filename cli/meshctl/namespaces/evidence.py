@@ -35,10 +35,10 @@ NAMED_MAX = 5
 
 @contextmanager
 def collected(ends: Mapping[str, Any], port: int, *, udp: bool = False) -> Iterator[dict[str, Any]]:
-    """Probe and inspect the path's local endpoints, and yield the results as fields for the trace request.
+    """Send probes from, and inspect, the containers on this host that are ends of the traced path.
 
-    ``ends`` is the daemon's description of the path. Probes keep flowing until the block ends, so that the
-    daemons can trace them.
+    Yields the results as fields for the trace request. ``ends`` is the daemon's description of the path's
+    source and target. Probes keep flowing until the block ends, so that the daemons can trace them.
     """
     source, target = ends["source"], ends["target"]
     # An older daemon omits "local" from ``ends``, and rejects requests that contain inspection results.
@@ -74,9 +74,10 @@ def collected(ends: Mapping[str, Any], port: int, *, udp: bool = False) -> Itera
 def name_looked_up(source: Mapping[str, str], name: str, short_name: str) -> Iterator[dict[str, Any]]:
     """Resolve a name from inside the source container, and yield the result as a dict.
 
-    On success, it has ``address``, and ``pinned``: the addresses for ``short_name`` in the container's
-    /etc/hosts. On failure, it is a trace request that asks the daemon for the cause, and queries are repeated
-    until the block ends. The dict is empty if the container cannot be entered.
+    If the name resolves, the dict has the keys ``address`` and ``pinned``, which lists the addresses of
+    ``short_name`` in the container's /etc/hosts. If it does not resolve, the dict is a trace request that
+    asks the daemon for the cause, and the DNS query is repeated until the block ends. If the container cannot
+    be entered, the dict is empty.
     """
     with probe.namespace_of(source) as within:
         if within is None:
@@ -147,9 +148,10 @@ def _survey(
     *,
     udp: bool,
 ) -> dict[str, Any]:
-    """Run the daemon's survey program in each end's namespace, and return its results by endpoint id.
+    """Inspect the source's and the target's containers, and return the results by endpoint id.
 
-    A survey that fails is left out with a warning, since the hosts' evidence may suffice.
+    This runs the program SURVEY_MODULE in each namespace in ``entered``. If it fails for a container, that
+    result is left out with a warning, since the daemons may still find the cause on the hosts.
     """
     running = {}
     for end, peer in ((source, target), (target, source)):

@@ -22,7 +22,7 @@ RTA_OIF, RTA_PRIORITY, RTN_UNICAST = 4, 6, 1
 
 
 def configure(client: Client, endpoint: dict[str, Any], namespace: netns.Namespace) -> None:
-    """Move an endpoint's link into the namespace and configure it, using the attach response ``endpoint``.
+    """Move an endpoint's interface into the namespace and configure it. ``endpoint`` is attach's response.
 
     Raises Failed with the kernel's message. Earlier steps are not undone; the caller removes the endpoint.
     """
@@ -49,7 +49,7 @@ def loopback_up() -> None:
 
 
 def _holder(plumb: dict[str, Any], path: str, host: Any, inside: Any) -> Any:
-    """Return the netlink socket, ``host`` or ``inside``, of the namespace that has the endpoint's interface.
+    """Return ``host`` or ``inside``: the netlink socket of whichever namespace has the endpoint's interface.
 
     Returns None if the interface is already in the container under its final name. After a failed attach, the
     interface may be in the container under its initial name, because the kernel moves before it renames.

@@ -72,7 +72,7 @@ def _past_name(reply: bytes, at: int) -> int:
 
 
 def configuration() -> str:
-    """Return the directory that the namespace's processes see as /etc, or "" if there is none."""
+    """Return the path of the /etc that the current network namespace's processes use, or "" if not found."""
     here = os.stat("/proc/thread-self/ns/net")
     for path in (*glob.iglob("/proc/[0-9]*/ns/net"), *glob.iglob(f"{NAMED}/*")):
         with suppress(OSError):
@@ -104,7 +104,7 @@ def _address(text: str) -> str:
 
 
 def _lines(path: str) -> list[list[str]]:
-    """Return the words of each line. Reads defensively: a container can make the file huge, or a device."""
+    """Return the words of each line of a container's file, which may be huge or even a device."""
     with suppress(OSError):
         if stat.S_ISREG(os.stat(path).st_mode):
             with open(os.open(path, os.O_RDONLY | os.O_NONBLOCK), "rb") as file:

@@ -39,7 +39,7 @@ class Namespace(NamedTuple):
     cookie: int
 
     def run(self, work: Callable[[], T]) -> T:
-        """Call ``work`` inside the namespace; see ``inside``."""
+        """Call ``work`` in a thread inside the namespace, and return its result."""
         return inside(self.fd, self.path, work)
 
 
@@ -83,7 +83,8 @@ def inside(fd: int, path: str, work: Callable[[], T]) -> T:
     errors: list[Exception] = []
 
     def enter_and_work() -> None:
-        # Block signals, so the main thread gets them. The kernel could otherwise pick this exiting thread.
+        # Block signals in this thread, so that the main thread gets them. Otherwise the kernel could deliver
+        # a signal to this thread just as it exits.
         signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
         try:
             check(libc.setns(fd, CLONE_NEWNET))

@@ -57,9 +57,10 @@ class Within(Protocol):
 
 @contextmanager
 def namespace_of(end: Mapping[str, str]) -> Iterator[Within | None]:
-    """Find an endpoint's namespace by ``id``, ``mac`` and ``ip``, and yield a function that runs code there.
+    """Find the network namespace of the endpoint ``end``, and yield a function that runs code there.
 
-    The current namespace is tried first. Yields None if no accessible namespace has the endpoint."""
+    The current namespace is tried first. Yields None if no accessible namespace has the endpoint.
+    """
     if _has_interface(end):
         yield lambda work: work()
         return
@@ -102,8 +103,8 @@ def _has_interface(end: Mapping[str, str]) -> bool:
 def try_path(source: str, target: str, port: int, mtu: int, *, udp: bool = False) -> dict[str, Any]:
     """Test a path from the current namespace, and return the ``reply`` field for the daemon's trace request.
 
-    ``port`` is a TCP or ``udp`` port, or 0 to use pings. Unless ``mtu`` is 0, also test packet loss, the MTU,
-    and the source address that the routes choose.
+    ``port`` is a TCP port, or a UDP port if ``udp`` is set. If it is 0, pings are sent instead. Unless
+    ``mtu`` is 0, this also tests packet loss, the MTU, and the source address that the routes choose.
     """
     if mtu and source != target and _is_local(target):
         # This container has the target's address itself, so it would answer its own probes.
@@ -136,7 +137,7 @@ def try_path(source: str, target: str, port: int, mtu: int, *, udp: bool = False
 
 
 def try_backends(source: str, target: str, port: int) -> dict[str, int]:
-    """Connect to a service repeatedly, and return the ``sent`` and ``lost`` fields of the reply."""
+    """Connect to a service repeatedly. Return the numbers of attempts (``sent``) and failures (``lost``)."""
     lost = sum(_connect(source, target, port) != "answered" for _ in range(CONNECTIONS))
     return {"sent": CONNECTIONS, "lost": lost}
 
@@ -152,7 +153,10 @@ def full_size(target: str, mtu: int) -> int:
 
 
 def _is_local(address: str) -> bool:
-    """Return whether this namespace has ``address``: routes to a local address also use it as the source."""
+    """Return whether ``address`` is assigned in this namespace.
+
+    The kernel picks an address as the source for packets to that same address only if it is local.
+    """
     return source_for(address) == address and not ip_address(address).is_loopback
 
 
@@ -169,7 +173,8 @@ def going_on(
 ) -> AbstractContextManager[None]:
     """Send probes while the block runs, so that they can be traced. ``size`` is the pings' packet size.
 
-    If ``source`` is on another host, give ``bridge``: this host then sends them there with source's address.
+    If ``source`` is on another host, pass the name of the network's bridge as ``bridge``. This host then
+    sends the probes on that bridge, with ``source`` as their source address.
     """
     if port:
         return repeated(within, lambda: _connect(source, target, port, wait_s=0, bridge=bridge, udp=udp))
@@ -224,7 +229,7 @@ def _connect(
 
 
 def _ping(source: str, target: str) -> str:
-    """Send one small ping."""
+    """Send one small ping, and return "answered", "silent" or "unreachable"."""
     try:
         return "answered" if _exchange(source, target, 0, 1, 1, ANSWER_S) else "silent"
     except OSError as error:

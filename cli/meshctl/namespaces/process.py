@@ -28,7 +28,9 @@ SI_KERNEL = 0x80
 EXIT_NOT_FOUND = 127  # as in shells
 EXIT_NOT_EXECUTABLE = 126
 EXIT_SIGNAL = 128  # a command killed by signal N exits with 128 + N, as in shells
-GO = "!"  # the parent writes this, plus an optional resolv.conf, to make the child execute the command
+# The parent writes this to a pipe to make the child execute the command. The text of a resolv.conf may
+# follow.
+GO = "!"
 ERRNO = struct.Struct("=i")
 
 
@@ -104,7 +106,7 @@ class Child:
                 os.kill(self.pid, caught.si_signo)
 
     def _errno(self) -> int:
-        """Read the errno that the child reports. Returns 0 on success, or when exec closes the pipe."""
+        """Read the errno that the child reports. Returns 0 on success, including a successful exec."""
         raw = os.read(self._result, ERRNO.size)
         return int(ERRNO.unpack(raw)[0]) if raw else 0
 
@@ -191,7 +193,7 @@ def _be_child(argv: list[str], result: int, go: int, *, fresh: bool) -> NoReturn
         os.write(result, ERRNO.pack(0))
         with os.fdopen(go) as told:
             said = told.read()
-        if said:  # empty if the parent has abandoned the child
+        if said:  # the parent writes nothing if the child must exit without executing the command
             if resolv_conf := said.removeprefix(GO):
                 resolver.mount(resolv_conf)
             for number in IGNORED_BY_PYTHON:

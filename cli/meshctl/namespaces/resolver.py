@@ -53,8 +53,9 @@ def search_domains() -> list[str]:
 def chosen(own: str, behind: Iterable[str]) -> str | None:
     """Return a resolv.conf whose name servers a container can reach, or None if ``own`` is usable as it is.
 
-    ``own`` is the host's resolv.conf, and ``behind`` are the upstream lists of local resolvers. The first
-    with a server that is neither loopback nor link-local is used. If there is none, use meshd's name server.
+    ``own`` is the text of the host's resolv.conf. ``behind`` holds the files in which local resolvers list
+    their upstream servers. The result is based on the first of all these texts that has a server that is
+    neither loopback nor link-local. If none has, the result names meshd's name server.
     """
     if {_is_local(line) for line in own.splitlines()} - {None} == {False}:
         return None
@@ -85,7 +86,10 @@ def _mount(source: bytes, target: bytes, flags: int) -> None:
 
 
 def _is_local(line: str) -> bool | None:
-    """Return whether a line names a server that only the host can reach, or None if it names no server."""
+    """Return whether a resolv.conf line names a server that only the host can reach.
+
+    Returns None if the line names no server.
+    """
     words = line.replace(";", "#").partition("#")[0].split()
     if len(words) < 2 or words[0] != "nameserver":
         return None

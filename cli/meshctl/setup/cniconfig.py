@@ -21,7 +21,8 @@ CAPABILITIES = ("portMappings", "ips", "mac", "aliases", "dns", "bandwidth")
 NETWORK_NAME = re.compile(r"[a-z0-9][a-z0-9_.-]{0,62}")
 
 BRIDGE_SYSCTL = Path("/proc/sys/net/bridge/bridge-nf-call-iptables")  # exists once br_netfilter is active
-LOADED_MODULE = Path("/sys/module/br_netfilter/initstate")  # missing if br_netfilter is built in
+# Exists if br_netfilter is loaded as a module, but not if it is built in.
+LOADED_MODULE = Path("/sys/module/br_netfilter/initstate")
 MODULES_FILE = Path("/etc/modules-load.d/meshd-kubernetes.conf")
 
 

@@ -21,9 +21,11 @@ class ExistingConfig(NamedTuple):
     host: dict[str, Any]
     gossip: dict[str, Any]
     v6: tuple[str, ...]
-    keys: tuple[str, ...]  # ring keys as KEYID:BASE64: the daemon's live keyring, then the configured one
+    # The ring keys as KEYID:BASE64: first those in the daemon's state directory, then those in the configured
+    # keyring.
+    keys: tuple[str, ...]
     operator: str = ""  # the operator's public key in hex, or ""
-    secret: str = ""  # see Token.secret
+    secret: str = ""  # the cluster's permanent secret in hex, or "" if it is derived from the ring key
 
     @property
     def first(self) -> bool:
@@ -36,7 +38,7 @@ class ExistingConfig(NamedTuple):
         return Path(self.gossip.get("keyring", self.path.with_name("keyring")))
 
     def same_cluster(self, token: Token) -> bool:
-        """Return whether a token is for this host's cluster, even if it has a different ring key."""
+        """Return whether a token is for this host's cluster, even if the token has a different ring key."""
         secrets = {Token((), key, secret=self.secret).cluster_secret for key in self.keys}
         return token.cluster_secret in secrets
 

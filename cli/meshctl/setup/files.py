@@ -23,7 +23,7 @@ from meshctl.errors import Failed, WrongUsage, reason
 if TYPE_CHECKING:
     from meshctl.setup.token import Token
 
-GOSSIP_PORT = 7947  # the daemon's default
+GOSSIP_PORT = 7947  # the daemon's default UDP and TCP port for gossip
 USER = "meshd"  # owns the configuration files, if this user exists
 EXISTS_HINT = (
     "this host is already set up: systemctl start meshd, or in a lab meshctl lab start HOST; "
@@ -76,11 +76,11 @@ def _cluster_toml(token: "Token", seeds: list[str] | None = None) -> str:
 def write_token(keyring: Path, token: "Token") -> None:
     """Replace the token of a host that is already set up. Raises Failed.
 
-    The token's seeds go into cluster.toml. That tells the daemon to rejoin with the new key, although it
-    already has a keyring in its state directory.
+    The token's seeds (addresses of members) go into cluster.toml. Seeds in that file tell the daemon to
+    rejoin with the token's ring key, although the daemon already has a keyring in its state directory.
     """
-    # Write the cluster's secret explicitly, so that the daemon does not derive it from the ring key. If
-    # writing the keyring then fails, the new cluster.toml still works with the old keyring.
+    # Store the cluster's permanent secret in cluster.toml, so that the daemon does not derive it from the
+    # ring key. Then, if writing the new keyring fails, the new cluster.toml still works with the old keyring.
     token = token._replace(secret=token.cluster_secret)
     texts = {
         keyring.with_name("cluster.toml"): _cluster_toml(token, list(token.seeds)),

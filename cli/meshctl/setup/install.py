@@ -28,7 +28,7 @@ PLACES = {
     "meshd.libpod.conf": f"{LIBRARY}/systemd/system/libpod-.scope.d/meshd.conf",
     "00-meshd.network": f"{LIBRARY}/systemd/network/00-meshd.network",
     "00-meshd.link": f"{LIBRARY}/systemd/network/00-meshd.link",
-    # NetworkManager does not read /usr/local.
+    # This file goes into /etc, because NetworkManager does not read /usr/local.
     "meshd.NetworkManager.conf": "etc/NetworkManager/conf.d/meshd.conf",
     "meshd.sysusers.conf": f"{LIBRARY}/sysusers.d/meshd.conf",
     "meshd.tmpfiles.conf": f"{LIBRARY}/tmpfiles.d/meshd.conf",  # noqa: S108 (not a temporary file)
@@ -40,7 +40,8 @@ ACCEPT_RA = f"{LIBRARY}/sysctl.d/89-meshd-accept-ra.conf"  # the output of syste
 # This symlink makes docker.service start the socket unit that answers Docker's requests while meshd is down.
 DOCKER_WANTS = f"{LIBRARY}/systemd/system/docker.service.wants/{DOCKER_DOWN}"
 PACKAGE_UNITS = ("lib/systemd/system/meshd.service", "usr/lib/systemd/system/meshd.service")
-MANAGERS = ("systemd-networkd.service", "NetworkManager.service")  # reloaded to read meshd's drop-in files
+# The network managers, which are reloaded so that they read meshd's drop-in files.
+MANAGERS = ("systemd-networkd.service", "NetworkManager.service")
 # The arguments for `pip install` that error hints suggest, since meshd is on no package index.
 SOURCES = "WHEEL, a checkout directory or git+URL"
 PROGRAM = re.compile(r"(?m)^(Exec[A-Za-z]*=[+-]*)/opt/meshd/bin/(\S+)")
@@ -138,7 +139,8 @@ def write(scripts: Path, root: Path) -> tuple[list[Path], bool]:
             path.symlink_to(f"../{DOCKER_DOWN}")
         if root == Path("/"):
             path = root / ACCEPT_RA
-            # Keep the sysctls of earlier runs: they depend on the IPv6 default route, which may be gone now.
+            # Keep the accept_ra settings that earlier installs wrote. They are derived from the host's IPv6
+            # default route, which may be missing right now.
             lines = {*(path.read_text().splitlines() if path.exists() else ()), *_accept_ra()}
             new |= files.put(path, "".join(f"{line}\n" for line in sorted(lines)).encode(), 0o644)
             written.append(path)

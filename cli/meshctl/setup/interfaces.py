@@ -10,9 +10,10 @@ from typing import Any, NamedTuple
 
 from meshctl.errors import Failed
 
-DUMP_TRIES = 10  # a netlink dump is interrupted if a container starts or stops meanwhile, and is retried
+DUMP_TRIES = 10  # how often a netlink dump is tried; a container that starts or stops interrupts it
 SCOPE_LINK, RTN_UNICAST = 253, 1  # linux/rtnetlink.h
-# The IPv6 address flags temporary, deprecated and tentative. Not for IPv4, where 0x01 means "secondary".
+# The mask of the IPv6 address flags temporary, deprecated and tentative. It must not be applied to IPv4
+# addresses, for which 0x01 means "secondary".
 IFA_F_UNSTABLE = 0x61
 
 
@@ -30,7 +31,7 @@ class Address(NamedTuple):
 
     at: ipaddress.IPv4Interface | ipaddress.IPv6Interface
     ifindex: int
-    stable: bool  # not temporary, deprecated or tentative
+    stable: bool  # false if the address is temporary, deprecated or tentative
 
 
 @contextmanager

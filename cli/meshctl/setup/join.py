@@ -26,12 +26,13 @@ from meshctl.setup.ownaddress import BIND, ChosenAddress, check_join, is_interfa
 from meshctl.setup.token import Token, address_and_port, decode, encode, from_daemon, new_key, read
 
 CONFIG_DIR = "/etc/meshd"
-STATE_DIR = "/var/lib/meshd"  # the daemon's default, which init and join keep
+STATE_DIR = "/var/lib/meshd"  # the daemon's default state directory, which init and join do not change
 BOOT_COPY = "/run/meshd/state"  # the daemon's copy of STATE_DIR, from which it restores lost files
-VXLAN_PORT = 4789  # the daemon's default, which init keeps
+VXLAN_PORT = 4789  # the daemon's default VXLAN port, which init does not change
 SEEN_WITHIN_S = 30.0
 LOOK_EVERY_S = 0.2
-OTHER_OPERATOR = "the cluster's key is signed by an operator's key"  # prefix of a health warning
+# The start of the daemon's warning that an untrusted operator key signed the ring key.
+OTHER_OPERATOR = "the cluster's key is signed by an operator's key"
 
 ADVERTISE_HELP = (
     "Address at which other hosts reach this one, if it is behind NAT.  [default: the --bind address]"
@@ -90,7 +91,8 @@ def init(invocation: Invocation, /, config_dir: Path, port: int | None, **own: s
         write_new(config_dir, configuration(config_dir, made._replace(seeds=()), port, **own))
         try:
             started = start(config_dir)
-        except Failed as error:  # the operator code is lost now: it was neither printed nor stored
+        # The operator code was neither printed nor stored, so the user will need a new one.
+        except Failed as error:
             error.hint += "\nonce meshd is running, get an operator code: meshctl key operator --replace"
             raise
         _warn_of_loopback(address)
@@ -138,7 +140,8 @@ def join(
     elif existing is not None and existing.same_cluster(given):
         existing.check(**own)
         write_token(existing.keyring, given)
-        with contextlib.suppress(Unreachable, NotReady):  # a daemon that is starting reads the token itself
+        # A daemon that is down or starting needs no reload: it reads the new token as it starts.
+        with contextlib.suppress(Unreachable, NotReady):
             invocation.client.post("reload")
         note("this host is already set up for that cluster; its token was replaced")
     else:
@@ -172,7 +175,8 @@ def _token_again(client: Client, existing: ExistingConfig) -> Token:
     """Get a token from the running daemon, or else rebuild it from the configuration. Raises Failed."""
     with contextlib.suppress(Unreachable):
         answer = from_daemon(client.get("token"))
-        if answer.key in existing.keys:  # an unknown key means that the socket belongs to another daemon
+        # If this host's keyrings lack the token's ring key, the socket belongs to another daemon.
+        if answer.key in existing.keys:
             return answer
     bind = existing.gossip.get("bind")
     address = existing.gossip.get("advertise") or of_first_host(None if bind is None else str(bind)).address
@@ -181,7 +185,11 @@ def _token_again(client: Client, existing: ExistingConfig) -> Token:
 
 
 def _check_advertise(advertise: str | None, *others: str) -> None:
-    """Raise WrongUsage unless --advertise is a usable address with the IP version of one of ``others``."""
+    """Raise WrongUsage if --advertise is not a usable host address, or has the wrong IP version.
+
+    At least one address in ``others`` must have the same IP version. init passes this host's local address,
+    and join passes the members' addresses from the token.
+    """
     if advertise is None:
         return
     ip = ipaddress.ip_address(advertise)
@@ -217,7 +225,7 @@ def _warn_of_loopback(bind: str) -> None:
 
 
 def _warn_of_others(own: ChosenAddress, directory: Path) -> None:
-    """Warn if the host has other candidate addresses than the chosen one.
+    """Warn if other hosts might also reach this host at addresses other than the chosen one.
 
     Overlay traffic uses the chosen address, and the operator may prefer one on a private network.
     """
@@ -289,9 +297,9 @@ def _wait_for_others(
 ) -> list[str]:
     """Wait until another member is alive, and return the names of the other live members.
 
-    Raises Failed after SEEN_WITHIN_S. There is no wait if no daemon was started and none answers. Nor is
-    there one if the join repeats an earlier one with the same key, provided that this host already knows
-    other members or created the cluster.
+    Raises Failed after SEEN_WITHIN_S. In two cases this returns at once, possibly with an empty list. The
+    first is that no daemon was started and none answers. The second is that this host already had the token's
+    ring key, and either knows other members or created the cluster.
     """
     until = time.monotonic() + SEEN_WITHIN_S
     while True:

@@ -29,7 +29,7 @@ class ChosenAddress(NamedTuple):
 
     address: str
     interface: str
-    others: list[str]  # addresses on other interfaces, at which hosts may also reach this one
+    others: list[str]  # this host's addresses on other interfaces, at which peers may also reach it
 
 
 def is_interface(text: str) -> bool:
@@ -70,7 +70,10 @@ def of_first_host(bind: str | None) -> ChosenAddress:
 
 
 def check_join(seeds: Sequence[str], bind: str | None, port: int) -> None:
-    """Raise Failed unless this host and the token's hosts can reach each other. ``port`` is our own port."""
+    """Raise Failed if this host's addresses or routes show that it cannot join the hosts at ``seeds``.
+
+    ``port`` is this host's gossip port.
+    """
     places = [address_and_port(seed) for seed in seeds]
     with host_network() as host:
         addresses = host.addresses()
@@ -93,7 +96,10 @@ def check_join(seeds: Sequence[str], bind: str | None, port: int) -> None:
 
 
 def _check_family(bind: str, families: set[int], addresses: Sequence[Address], host: HostNetwork) -> None:
-    """Raise Failed if --bind is not local, or has none of the IP versions (``families``) of the seeds."""
+    """Raise Failed if --bind does not belong to this host, or has no address of a usable IP version.
+
+    ``families`` holds the IP versions of the members' addresses in the token.
+    """
     if is_interface(bind):
         own = {each.at.version for each in _on(bind, host.interfaces(), addresses)}
     else:
@@ -129,7 +135,7 @@ def _on(name: str, interfaces: Mapping[int, Interface], addresses: Sequence[Addr
 
 
 def _source(addresses: Sequence[Address], host: HostNetwork, index: int = 0) -> str | None:
-    """Return the default route's source address, considering only the link ``index`` if it is given.
+    """Return the default route's source address. A non-zero ``index`` limits this to that ifindex.
 
     A temporary address is replaced by the stable address in the same subnet.
     """
@@ -147,7 +153,7 @@ def _first(addresses: Sequence[Address]) -> str:
 
 
 def _leads_out(index: int, interfaces: Mapping[int, Interface]) -> bool:
-    """Return whether a link can lead to other hosts. A bridge with only containers as ports cannot."""
+    """Return whether an interface can lead to other hosts. A bridge that connects only containers cannot."""
     interface = interfaces[index]
     bridged = {each.master for each in interfaces.values() if each.kind not in ("veth", "tun", "vxlan")}
     is_inner_bridge = interface.kind == "bridge" and index not in bridged

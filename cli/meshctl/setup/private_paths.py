@@ -20,9 +20,9 @@ cd /
 """
 """A shell script fragment that hides each private directory, except for the subtrees that are needed.
 
-It must run with -e in its own mount namespace, and consumes ``words(...)`` and ``--`` from the arguments. It
-changes into the directory first, because relative paths still reach the original contents after an empty
-tmpfs is mounted over it.
+The fragment must run under `sh -e` in its own mount namespace. It consumes the script's arguments up to
+``--``, which the function ``words`` builds. It changes into each private directory before it mounts an empty
+tmpfs over it, because relative paths then still reach the original contents.
 """
 
 

@@ -11,9 +11,9 @@ from pathlib import Path
 
 from meshctl.setup.private_paths import reachable
 
-HOMES = ("/home", "/root", "/run/user")  # hidden by ProtectHome=
+HOMES = ("/home", "/root", "/run/user")  # the directories that ProtectHome= hides from meshd.service
 TEMPORARY = ("/tmp", "/var/tmp")  # noqa: S108 (hidden by PrivateTmp=)
-MAX_SYMLINKS = 40  # the kernel's limit
+MAX_SYMLINKS = 40  # the most symlinks that the kernel follows in one path
 
 
 def interpreter_files() -> list[Path]:

@@ -10,7 +10,7 @@ from meshctl.progress import progress
 UNIT = "meshd"
 UNITS = ("meshd.service", "meshd.socket", "meshd-cni.socket", "meshd-docker.socket", "meshd-dns.socket")
 BOOTED = Path("/run/systemd/system")  # exists only if systemd is the init system: sd_booted(3)
-EXIT_LEFT = 10  # the daemon's exit status after leaving; also in meshd.service
+EXIT_LEFT = 10  # the daemon's exit status after `meshctl leave`; meshd.service has the same number
 # Timeout for the daemon to exit after `meshctl leave`. It first answers peers for a second and syncs to disk.
 LEAVING_S = 15.0
 CALL_S = 120.0  # timeout for a command; longer than systemd's default start timeout of 90 s
@@ -52,7 +52,7 @@ def wait_left() -> None:
 
 
 def start() -> None:
-    """Enable and start the unit. Raises Failed with systemctl's error message."""
+    """Enable and start meshd.service. Raises Failed with systemctl's error message."""
     hint = f"the files are written; check the log: journalctl -u {UNIT} -n 20"
     try:
         call("systemctl", "enable", "--quiet", "--now", UNIT, hint=hint)

@@ -38,16 +38,18 @@ AGAIN = "copy the whole token, as `meshctl token` or `meshctl init` printed it"
 class Token(NamedTuple):
     """The contents of a join token."""
 
-    seeds: tuple[str, ...]  # ADDRESS:PORT each, with IPv6 addresses in brackets
-    key: str  # KEYID:BASE64
+    seeds: tuple[str, ...]  # the members to contact, as ADDRESS:PORT, with IPv6 addresses in brackets
+    key: str  # the ring key or the token's own key, as KEYID:BASE64
     v6: tuple[str, ...] = ()  # the cluster's IPv6 pools, as CIDRs
     operator: str = ""  # the operator's public key in hex, or ""
-    secret: str = ""  # a key, in hex, that survives ring key rotations; "" if it is derived from ``key``
+    # The cluster's permanent secret in hex, which ring key rotations do not change; "" if it is derived from
+    # ``key``.
+    secret: str = ""
     former: tuple[str, ...] = ()  # earlier operator keys that have signed expulsions
 
     @property
     def cluster_secret(self) -> str:
-        """The key that survives ring key rotations: ``secret``, or derived as in meshd/wire/keys.py."""
+        """The cluster's permanent secret: ``secret``, or else derived from ``key`` (meshd/wire/keys.py)."""
         extracted = hmac.digest(bytes(KEY_BYTES), base64.b64decode(self.key.partition(":")[2]), "sha256")
         return self.secret or hmac.digest(extracted, b"meshd/1 cluster\1", "sha256").hex()
 
@@ -76,7 +78,8 @@ def read(stream: TextIO) -> Token:
     raw = b""
     while len(raw) <= TEXT_MAX_BYTES and (line := stream.buffer.readline(TEXT_MAX_BYTES)):
         raw += line
-        if raw.startswith(UTF_16):  # only files are in UTF-16, so reading to the end cannot block
+        # UTF-16 input comes from a file, not a terminal, so reading to the end cannot block.
+        if raw.startswith(UTF_16):
             return decode((raw + stream.buffer.read(TEXT_MAX_BYTES)).decode("utf-16", "replace"))
         if raw.strip() and not line.strip():
             break
