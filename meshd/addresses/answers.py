@@ -13,7 +13,9 @@ from meshd.runtime.tables import Tables
 from meshd.state.addresses.grants import grant_item
 
 NAMINGS_ALONG = 2
-"""An answer also carries this many of the newest grants that appoint successors. The peer has older ones."""
+"""How many of a network's newest successor appointments (a kind of grant) are sent along with an answer. The
+requesting host is expected to have the older ones.
+"""
 REFUSAL_MAX_CHARS = 200  # the longest refusal text that messages.BlockAnswer can carry
 
 
@@ -62,7 +64,9 @@ def _namings(tables: Tables, grants: Iterable[bytes]) -> Iterator[News]:
 
 
 async def vouch(cluster: Cluster, peer: HostId, hold: Hold) -> None:
-    """Tell a peer which of the grants in ``hold`` are on this host's disk, unless our state may be outdated.
+    """Confirm to a peer which of the grants listed in its request ``hold`` are on this host's disk.
+
+    Nothing is sent if none of them are, or if this host's state may be outdated.
 
     A disk error is not logged here: it already raises an alarm, and peers ask twice a second.
     """

@@ -1,4 +1,4 @@
-"""Asks other hosts to confirm that they have stored the grants to this host, so that it may use the blocks.
+"""Asks other hosts to confirm that they have stored the grants by which this host received address blocks.
 
 This is only needed while a member runs an earlier version (state/addresses/confirm.py). Otherwise a grant is
 stored as confirmed at once, so that its block stays usable if a host with an earlier version joins later.
@@ -20,7 +20,8 @@ from meshd.state.addresses.grants import GrantBook, GrantId, grant_item
 
 log = structlog.get_logger("meshd.holds")
 
-# Delay before asking hosts to confirm a grant, so that gossip delivers it first. Skipped if an attach waits.
+# Delay before asking hosts to confirm a grant, so that gossip delivers the grant first. There is no delay if
+# an attach is waiting for the confirmation.
 GATHER_S = 0.1
 
 
@@ -36,7 +37,7 @@ class Confirmations:
         self._changed = trio.Event()
 
     def watch(self, key: GrantId) -> None:
-        """Start asking for confirmations of a new grant, if it is this host's."""
+        """Start asking other hosts to confirm a new grant, if this host is the grant's recipient."""
         self._waiting.watch(key)
         self._wake.set()
 

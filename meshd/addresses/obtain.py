@@ -25,7 +25,7 @@ from meshd.state.addresses.layout import IndexSpace, Layout, Prefix
 BLOCK_ASKS_MAX = 4
 """How many times an attach asks the same owner again after concurrent attaches have used up the new block."""
 RANGE_TRIES = 16
-"""How many random addresses of an --ip-range to request from peers if this host has none free in it."""
+"""How many random addresses of an --ip-range to request from peers if this host owns no free one there."""
 HOSTS_NAMED = 3  # the most hosts that one error message lists
 
 
@@ -36,11 +36,11 @@ class Recipient(NamedTuple):
     network: Item
     layout: Layout
     endpoint: EndpointId = b""
-    mine: Set[EndpointId] = frozenset()  # this endpoint may take these endpoints' addresses
+    mine: Set[EndpointId] = frozenset()  # endpoints whose addresses count as free for this recipient
 
 
 async def reserve(to: Recipient, want: int | None = None) -> int:
-    """Reserve the index ``want``, or else any index in the first subnet that has a free one.
+    """Reserve the index ``want`` or, if ``want`` is None, a free index in the first subnet that has any.
 
     Undo with ``Usage.unreserve``. Raises Conflict, BadRequest, or Unavailable naming the hosts that own free
     addresses.
@@ -63,9 +63,10 @@ async def reserve(to: Recipient, want: int | None = None) -> int:
 
 
 async def reserve_exactly(to: Recipient, space: IndexSpace, want: int) -> int:
-    """Reserve the index ``want``, requesting it from its owner if necessary.
+    """Reserve the index ``want``, requesting it from the host that owns it if necessary.
 
-    If the index has changed owners too often, its owner hands it back to an earlier owner, who is asked next.
+    If the index has been transferred too often, the current owner returns it to an earlier owner. This host
+    then asks that earlier owner.
     """
     tried: set[HostId] = set()
     given: list[Item] = []
@@ -137,7 +138,8 @@ async def _reserve_any(to: Recipient, space: IndexSpace) -> int:
                     given = []
                     refusals += [error] if isinstance(error, Refusal) else []
                 if given and cluster.me in tried:
-                    # Try our own blocks again: the new one may get confirmed even if older ones did not.
+                    # Try this host's blocks again: the block just received may get confirmed even though the
+                    # older blocks did not.
                     tried.discard(cluster.me)
                     tried.add(owner)
                 elif not given or number >= BLOCK_ASKS_MAX:
@@ -150,7 +152,7 @@ async def _reserve_any(to: Recipient, space: IndexSpace) -> int:
 def _explained(
     cluster: Cluster, space: IndexSpace, error: Unavailable, refusals: list[Unavailable]
 ) -> Unavailable:
-    """Add the cause to a "no free address" error, if a block's owner has refused or was forgotten."""
+    """Add the cause to a "no free address" error if a block's owner refused a request or was forgotten."""
     if isinstance(error, Full) or cluster.allocation_stopped:
         return error
     for holding in holdings(space, cluster.grants, cluster.usage):
@@ -188,7 +190,9 @@ async def reserve_within(to: Recipient, within: Prefix) -> int:
 def _take(
     to: Recipient, space: IndexSpace, tried: Set[HostId], want: int | None = None
 ) -> int | NeedBlock | Unconfirmed:
-    """Choose and reserve an index, or return which block to request or which confirmations to wait for first.
+    """Reserve and return a free index, or return the step that has to come first.
+
+    That step is to request a block (NeedBlock), or to wait until a grant is confirmed (Unconfirmed).
 
     This function never awaits, so two attaches cannot get the same index. It also checks on every call that
     allocation is still allowed: while the caller waited, this host may have learnt that its state is
@@ -215,6 +219,6 @@ def _index(found: int | NeedBlock | Unconfirmed) -> int:
 
 
 def unreachable(cluster: Cluster, network: NetworkId) -> set[HostId]:
-    """Return the owners of a network's blocks that this host does not consider alive."""
+    """Return the hosts that own blocks of a network and are not alive in this host's view."""
     owners = {owner for owner, _ in cluster.grants.blocks(network) if owner is not None}
     return owners - set(cluster.alive())

@@ -22,7 +22,9 @@ WITHIN_TRIES = 16
 """How many free addresses ``allot_within`` tries to reserve, lowest first, before it gives up."""
 WITHIN_MAX = 1 << 16  # how many addresses of a range ``allot_within`` scans for free ones
 LEFT_OVER_TRIES = 8
-"""If no index has both of its addresses free, how many partly used (split) indices are tried instead."""
+"""If no index has both its IPv4 and IPv6 address free, an attach tries up to this many indices whose two
+addresses are allocated separately (addresses/split.py).
+"""
 
 
 async def allot(to: Recipient, wanted: tuple[bytes, ...] = (), *, alone: bool = False) -> Allotted:
@@ -66,7 +68,7 @@ async def allot(to: Recipient, wanted: tuple[bytes, ...] = (), *, alone: bool = 
 
 
 def _note(to: Recipient, ip: bytes) -> None:
-    """Mark one IPv4 or IPv6 address as used in both usage tables: of unpaired addresses, and of indices."""
+    """Reserve ``ip`` twice: among the addresses that are allocated singly, and under its index."""
     to.cluster.usage.reserve(singles_of(to.network.id), place_of(ip), to.endpoint)
     to.cluster.usage.reserve(to.network.id, number(to.layout, ip), to.endpoint)
 
@@ -93,7 +95,10 @@ async def _any(to: Recipient, lengths: Set[int]) -> tuple[int | None, tuple[byte
 
 
 def _left_over(to: Recipient, lengths: Set[int]) -> Iterator[tuple[bytes, ...]]:
-    """Yield free addresses, one per family in ``lengths``, from indices whose address pair was split."""
+    """Yield tuples of free addresses from indices whose IPv4 and IPv6 addresses are allocated separately.
+
+    A tuple has one address of each length in ``lengths`` (4 or 16 bytes).
+    """
     cluster, singles = to.cluster, singles_of(to.network.id)
     use = cluster.usage.of(singles)
     for owner, block in list(cluster.grants.blocks(to.network.id)):
@@ -106,7 +111,10 @@ def _left_over(to: Recipient, lengths: Set[int]) -> Iterator[tuple[bytes, ...]]:
 
 
 async def allot_within(to: Recipient, within: Prefix) -> Allotted:
-    """Reserve an address in ``within``, and its pair in the other family, if any. Raises like ``allot``."""
+    """Reserve an address in the range ``within``. Raises the same errors as ``allot``.
+
+    If the address has an index, the other IP family's address at that index is reserved too.
+    """
     first = within.network_address
     if to.layout.index_of(first.packed) is not None:
         index = await obtain.reserve_within(to, within)

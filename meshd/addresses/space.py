@@ -51,7 +51,9 @@ def _low(cluster: Cluster) -> Callable[[IndexSpace], bool]:
 
 
 async def fetch(cluster: Cluster, network_id: NetworkId) -> None:
-    """Ask the live hosts for a block until one grants it, starting with the one with most free addresses.
+    """Ask other live hosts for an address block until a host grants one.
+
+    The host that can grant the most addresses is asked first.
 
     Failures are ignored: an attach that needs an address asks again and reports the error.
     """
@@ -91,7 +93,8 @@ async def transfer(cluster: Cluster, asker: HostId, ask: BlockAsk) -> list[Item]
         cluster.grants.add(grant)
     await cluster.commit(grants)
     if isinstance(space, SingleSpace) and (first := cluster.grants.genesis(ask.network)) is not None:
-        # The peer may lack the root grant of the unpaired addresses, and needs it to validate these grants.
+        # The peer can validate these grants only with their root: the grant that gives all addresses that are
+        # allocated singly to the network's creator. The peer may not have that grant yet.
         return [grant_item(first), *grants]
     return grants
 
@@ -114,17 +117,19 @@ async def _asked(cluster: Cluster, ask: BlockAsk) -> IndexSpace:
 
 
 def _cut(cluster: Cluster, space: IndexSpace, asker: HostId, ask: BlockAsk) -> list[Item]:
-    if cluster.allocation_stopped:  # allocation may have stopped while this host waited for confirmers
+    # Allocation may have stopped while this host waited for other hosts to confirm a grant.
+    if cluster.allocation_stopped:
         raise Unavailable(
             f"{cluster.host_name(cluster.me)} has stopped allocating addresses: {cluster.allocation_stopped}"
         )
     use, alive = cluster.usage.of(ask.network), cluster.alive()
-    # An explicitly requested address skips the reuse delay.
+    # A recently released address is normally not granted, but it is if the peer asks for that very address.
     busy = {*use.used} if ask.exact else use.busy(cluster.now())
     if isinstance(space, SingleSpace):
         users = [cluster.endpoints.get(id_) for id_ in use.holders.get(ask.start, ())]
         if all(user is not None and user.host == asker for user in users):
-            busy.discard(ask.start)  # no endpoint on another host uses the address, so it may be granted
+            # No endpoint outside the requesting host uses the address, so the address may be granted.
+            busy.discard(ask.start)
     return blocks.transfer(
         cluster.grants, space, cluster.me, asker,
         size=ask.size, exact=ask.start if ask.exact else None, busy=busy, live=len(alive), alive=alive,

@@ -22,7 +22,7 @@ from meshd.state.addresses.singles import number, place_of, root, singles_of, sp
 
 
 async def take(to: Recipient, ip: bytes) -> None:
-    """Reserve one address without its pair in the other IP family. Raises Conflict, Unavailable."""
+    """Reserve ``ip`` but not the other IP family's address at its index. Raises Conflict, Unavailable."""
     cluster, network, layout = to.cluster, to.network.id, to.layout
     singles, index = singles_of(network), layout.index_of(ip)
     if is_local(to.network):
@@ -41,7 +41,7 @@ async def take(to: Recipient, ip: bytes) -> None:
 
 
 async def _own(to: Recipient, ip: bytes) -> None:
-    """Reserve one address without its pair, first requesting it from the host that owns it if necessary."""
+    """Become the owner of the individual address ``ip`` and reserve it, leaving its index untouched."""
     cluster, place = to.cluster, place_of(ip)
     single = space_of(to.network.id, to.layout.name, place, text_ip(ip))
     try:
@@ -61,7 +61,9 @@ async def _own(to: Recipient, ip: bytes) -> None:
 
 
 async def _begin(cluster: Cluster, network: NetworkId, place: int) -> None:
-    """Ask the network's creator for the unpaired address ``place`` and for the root grant (``write_root``).
+    """Obtain a network's root grant for singly allocated addresses (``write_root``) from its creator.
+
+    The same request asks for one such address, which the number ``place`` identifies.
 
     The creator must write the root grant itself. If it received a grant in its own name that it did not
     write, it would conclude that it has lost state. Raises Unavailable.
@@ -85,12 +87,14 @@ async def _begin(cluster: Cluster, network: NetworkId, place: int) -> None:
 
 
 async def _split(to: Recipient, index: int) -> None:
-    """Make an index's two addresses separately allocatable, by splitting it here or asking its owner to.
+    """Split an index: have its owner record that its IPv4 and IPv6 addresses are allocated separately.
 
-    If an endpoint has reserved the whole index but uses only one of its addresses, it keeps that address.
+    If an endpoint has reserved the whole index but uses only one of the addresses, the endpoint keeps that
+    address.
 
-    If another host made the split, wait until every host that could inherit the index has stored the split.
-    This host's own split needs no wait, because its indices are inherited only after it is permanently gone.
+    If another host wrote the split, wait until every host that could inherit the index has stored the split.
+    If this host wrote it, no wait is needed, because this host's indices are inherited only after it is
+    permanently gone.
 
     Raises Conflict if an endpoint uses both addresses, and Unavailable naming a host that does not answer.
     """
@@ -134,7 +138,8 @@ async def _split_here(to: Recipient, index: int, using: dict[EndpointId, bytes])
         cluster.grants.add(item)  # before any await, so that the index cannot be allocated meanwhile
         await cluster.commit([item])
     except Unavailable:
-        if split_grant(cluster.grants, network, index) is None:  # no error if the owner has split the index
+        # The failure is harmless if the owner has already made the two addresses separately allocatable.
+        if split_grant(cluster.grants, network, index) is None:
             raise
     finally:
         cluster.usage.unreserve(keeper.endpoint)
@@ -163,7 +168,8 @@ async def split_for(cluster: Cluster, network: NetworkId, index: int) -> Item | 
     uses_one = any(cluster.usage.uses(id_, singles) for id_ in holders)
     if not uses_one and split_grant(cluster.grants, network, index) is None:
         return None
-    async with cluster.locks.splitting(network, index):  # waits until a concurrent split is on disk
+    # Wait until any concurrent change that separates this index's two addresses is on disk.
+    async with cluster.locks.splitting(network, index):
         if split_grant(cluster.grants, network, index) is None:
             item = by_id(cluster, network)
             await _split(Recipient(cluster, item, Layout.of(item)), index)
@@ -179,9 +185,10 @@ def creator(tables: Tables, network: NetworkId) -> HostId | None:
 
 
 async def write_root(cluster: Cluster, network: NetworkId) -> Item:
-    """Write the root grant, which makes a network's creator the first owner of all its unpaired addresses.
+    """Write the root grant for a network's addresses that are allocated singly, not as an IPv4/IPv6 pair.
 
-    Only the creator may call this, or its successor if the creator was forgotten. Raises Unavailable.
+    The grant makes the network's creator the first owner of all such addresses. Only the creator may call
+    this function, or its successor if the creator was forgotten. Raises Unavailable.
     """
     item = root(cluster.grants, network)
     if item is None:

@@ -27,21 +27,23 @@ from meshd.wire.hostkeys import expulsion, signed
 from meshd.wire.rolls import Keys, Listed
 
 NO_STAMP = bytes(proofs.STAMP_BYTES)
-"""A signature's stamp identifies the rolls that the signer knew. This stamp matches no rolls. A host signs a
-received record with it if the record may have come from an expelled host, so that the signature does not make
-the record valid.
+"""The stamp that matches no set of rolls. A stamp is the part of a signature that identifies the rolls that
+the signer knew. A host uses NO_STAMP to sign a received record that may come from an expelled host, so that
+the signature does not make the record valid.
 """
 
-# An admission's version counter is this value minus its time, so that the earliest admission wins.
+# The version counter of an ADMISSION record is this value minus the time of the admission in milliseconds. So
+# the earliest admission has the highest version, and wins.
 LATEST_MS = 2**62
 
 
 class Trust(NamedTuple):
     """This host's credentials, and the operator keys whose expulsions it accepts."""
 
-    secret: bytes  # its private host key
+    secret: bytes  # this host's private host key
     cluster: bytes  # the cluster's id
-    operators: Callable[[], Iterable[bytes]]  # returns the operator's public key, and old ones still trusted
+    # Returns the operator's current public key, and the former public keys that are still trusted.
+    operators: Callable[[], Iterable[bytes]]
 
     def signed(self, signature: bytes, text: bytes) -> bool:
         """Return whether an operator signed ``text``."""
@@ -64,7 +66,9 @@ class Authority:
         """Hash of the known rolls."""
         self.expelled: dict[HostId, Forgotten] = {}
         self.without = _hash(())
-        """Hash of the expelled hosts' ids, for comparison with ``RingKeyFacts.without``."""
+        """Hash of the ids of the expelled hosts. A ring key's record holds the same hash, as the key's
+        creator knew it (``RingKeyFacts.without``).
+        """
 
     # --- records signed by the operator ---------------------------------------------------------------------
     def genuine(self, item: Item) -> bool:
@@ -79,10 +83,10 @@ class Authority:
         return True
 
     def is_expulsion(self, item: Item) -> bool:
-        """Return whether a record expels a host. It must have passed ``genuine``, or be in the store.
+        """Return whether a record expels a host. The record must be stored, or have passed ``genuine``.
 
-        A signature that ``genuine`` has checked is not checked again, so replacing the operator's key does
-        not undo an expulsion.
+        ``genuine`` checks the operator's signature. That check is not repeated here, so replacing the
+        operator's key does not undo an expulsion.
         """
         body = item.body
         if not isinstance(body, Forgotten) or not body.number:
@@ -91,7 +95,7 @@ class Authority:
         return item.version.incarnation > 0 or self._trust.signed(body.signature, text)
 
     def is_notice(self, body: Forgotten) -> bool:
-        """Return whether this is a validly signed notice of this host's own expulsion (Warden._notice)."""
+        """Return whether ``body`` tells this host that it was expelled, with a valid operator signature."""
         return self._trust.signed(body.signature, rolls.text(self._trust.cluster, self._me, body.roll))
 
     @property
@@ -129,7 +133,7 @@ class Authority:
 
     # --- hosts ----------------------------------------------------------------------------------------------
     def member(self, host: HostId) -> bool:
-        """Return whether a host is a member (see ``on_record``). This host always counts itself as one."""
+        """Return whether a host is on all current rolls, was admitted after them, or is this host itself."""
         return host == self._me or self.on_record(host)
 
     def on_record(self, host: HostId) -> bool:
@@ -143,19 +147,19 @@ class Authority:
         return all(roll.has_key(host, key) for roll in self._heads)
 
     def has_other_key(self, host: HostId, key: bytes) -> bool:
-        """Return whether a host is a member whose host key is not ``key``, which indicates an impostor."""
+        """Return whether ``host`` is a member with a host key other than ``key``: a sign of an impostor."""
         recorded = host != self._me and self.member(host) and not self.has_key(host, b"")
         return recorded and not self.has_key(host, key)
 
     def knows(self, host: HostId, facts: MemberFacts) -> bool:
-        """Return whether a host is a member, and the host key and signing key in ``facts`` are accepted."""
+        """Return whether a host is a member, and the public keys in its ``facts`` are trusted."""
         return self.has_key(host, facts.key) and (not facts.signer or self._counts(facts.signer))
 
     def admission(self, host: HostId, keys: Keys, by: HostId, at_ms: int, token: str = "") -> Item:
-        """Build the record that admits a host.
+        """Build the record that admits a host to the cluster.
 
-        Its version beats that of an admission from before the latest roll. An admission that includes the
-        host's signing key also beats one that does not.
+        The record has a higher version than any admission from before the latest roll. Among later
+        admissions, a record with the host's signing key has a higher version than a record without.
         """
         version = Version(2 * len(self.rolls) + bool(keys.signer), LATEST_MS - at_ms, self._me)
         return self.vouch(Item(Kind.ADMISSION, host, version, Admission(*keys, by, at_ms, token)))
@@ -178,7 +182,7 @@ class Authority:
         return self._signer.sign(item)
 
     def vouch(self, item: Item, *, safe: bool = True) -> Item:
-        """Sign a record for another host. Pass ``safe=False`` if that host may have been expelled."""
+        """Sign a record that another host wrote. Pass ``safe=False`` if its sender may have been expelled."""
         if not carries_authority(item):
             return item
         return self._signer.sign(item, self.stamp if safe else NO_STAMP)
@@ -215,7 +219,8 @@ class Authority:
             if item.kind == Kind.ADMISSION or self.is_expulsion(item):
                 return False
             if item.kind == Kind.NETWORK and not item.dead and item.version.counter:
-                return True  # so that hosts can tell which updates of the network came after the roll
+                # List an updated network, so that hosts can tell which of its updates came after the roll.
+                return True
             author = proofs.author(item)
             return author is None or bool(author.stamp) or author.signer not in signers
 

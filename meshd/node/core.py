@@ -87,20 +87,24 @@ RELEARNT = AlarmKind("relearnt", ends=ROLLED_BACK)
 # After this long without a live peer, a host trusts its own state enough to delete unknown kernel objects.
 ALONE_S = 60.0
 
-JOIN_SYNCS = 2  # how many peers a joining host syncs with at once, in case one is slow
+JOIN_SYNCS = 2  # how many peers a joining host exchanges all records with at once, in case one peer is slow
 # The most digest buckets whose 8-byte hashes fit in one datagram. With more, anti-entropy uses TCP.
 DATAGRAM_BUCKETS = 128
 DATAGRAM_REPAIR_BUCKETS = 8  # if more digest buckets differ, anti-entropy uses TCP instead of UDP
-# Anti-entropy starts after this many digest mismatches in a row. One may just be an update in flight.
+# Anti-entropy starts after this many digest mismatches in a row. A single mismatch may only mean that an
+# update is still in flight.
 DIFFERING_CONTACTS = 2
 ANNOUNCE_ABOVE_BYTES = 1000  # larger records are not gossiped: peers are told to fetch them over TCP
 REPAIR_IDLE_S = 0.5  # minimum interval between two anti-entropy exchanges with the same peer
-# Of the records received in one sync, at most this many are gossiped on. Anti-entropy spreads the rest.
+# Of the records received in one sync (anti-entropy over TCP), at most this many are forwarded by gossip.
+# Other hosts get the rest by their own anti-entropy.
 FLOOD_SYNC_MAX_ITEMS = 500
 STAMPS_PER_DATAGRAM = 20  # a stamp (a record's key and version) takes 50 bytes
 FETCH_AGAIN_S = 3.0  # an announced record that has not arrived is requested again after this delay
-FETCHES_REMEMBERED = 1024  # pending fetches to track; an untracked record may just be requested twice
-# Limit on concurrent outgoing syncs. After a partition, a host would otherwise sync with all peers at once.
+# The most pending requests for large records to remember; a forgotten request may just be sent twice.
+FETCHES_REMEMBERED = 1024
+# The most syncs (anti-entropy over TCP) that this host opens at once. After a partition, it would otherwise
+# sync with all peers at the same time.
 SYNCS_AT_ONCE = 8
 IP_UDP_BYTES = {4: 28, 16: 48}  # size of the IP and UDP headers, by the size of an address
 
@@ -146,7 +150,7 @@ class Node:
         self._events: list[NodeEvent] = []
         self._outbox = Outbox(now)
         self._rings = Rings(me)
-        # New records to forward, each with the hosts that have already sent it.
+        # The new records to forward, each with the peers that sent it to this host and so do not need it.
         self._fresh: dict[Key, tuple[Item, set[HostId]]] = {}
         self._decoded = lru_cache(DATAGRAMS_REMEMBERED)(decode_messages)
         self._path_mtu = PathMtu(rng, self._floor)
@@ -159,11 +163,12 @@ class Node:
         self._equal: set[HostId] = set()
         self._in_sync = False
         self.agreed_at = float("-inf")
-        """When a peer's digest last equalled this host's, or a sync with one ended."""
+        """When this host last had all of a peer's records: their digests matched, or a sync succeeded."""
         self._differing = 0
         self._repaired_at: dict[HostId, float] = {}
         self._syncing: dict[HostId, float] = {}
-        self._fetching: dict[Key, tuple[Version, float]] = {}  # version and time of each request
+        # For each large record that is being fetched: the requested version, and the time of the request.
+        self._fetching: dict[Key, tuple[Version, float]] = {}
         self._relearning = False
         self._wall_offset_s = wall_offset_s
         self.heard_at = -math.inf
@@ -278,17 +283,17 @@ class Node:
         self._settle(now)
 
     def measure_paths(self, now: float) -> None:
-        """Measure all paths again, because the network may have changed."""
+        """Measure the path MTU to every live peer again, because the underlay may have changed."""
         self._path_mtu.measure(now)
         self._settle(now)
 
     def measure_path(self, peer: HostId, now: float) -> None:
-        """Measure the path to one host at once. Poll ``measuring`` for completion."""
+        """Measure the path MTU to one peer at once. Poll ``measuring`` for completion."""
         self._path_mtu.measure_first(peer, now)
         self._settle(now)
 
     def measuring(self, peer: HostId) -> bool:
-        """Return whether the path to a host is still being measured."""
+        """Return whether the path MTU to a peer is still being measured."""
         return self._path_mtu.measuring(peer)
 
     def carries(self, peer: HostId) -> int:
@@ -351,9 +356,9 @@ class Node:
         self._settle(now)
 
     def sync_session(self, peer: HostId, now: Callable[[], float]) -> SyncSession:
-        """Create one side of a sync with ``peer``.
+        """Create this host's side of a sync (anti-entropy over TCP) with ``peer``.
 
-        Records are merged as they arrive, and ``now`` is called for each message.
+        Records are merged as they arrive. ``now`` is a clock, which is read for each message.
         """
         count = 0
 
@@ -368,7 +373,7 @@ class Node:
         return SyncSession(self.store, peer, take)
 
     def sync_ended(self, peer: HostId, ok: bool, now: float) -> None:
-        """Record the outcome of a sync that SyncWanted requested."""
+        """Record the outcome of the anti-entropy exchange over TCP that a SyncWanted event requested."""
         self._syncing.pop(peer, None)
         self.survey.sync_ended(peer, ok, now)
         if ok:
@@ -378,9 +383,10 @@ class Node:
         self._settle(now)
 
     def distrust(self, why: str, now: float) -> None:
-        """Treat this host's own state as lost, until it has been compared with peers again (``in_sync``).
+        """Assume that this host has lost records, until its digest matches its peers' again (``in_sync``).
 
-        Raises the alarm ``rolled-back``. The event ``relearnt`` clears it once the comparison is done.
+        This triggers the alarm ``rolled-back``. The event ``relearnt`` clears the alarm once the digests
+        match.
         """
         self._relearning = True
         self.set_in_sync(False, now)
@@ -424,15 +430,15 @@ class Node:
         return [member for member in present if self.store.get(Kind.FORGOTTEN, member.id) is None]
 
     def unheard(self, now: float) -> list[Member]:
-        """Return the members whose records this host has not yet compared with its own (survey.py).
+        """Return the members whose records this host has not compared with its own since a host was removed.
 
-        Also starts a sync with the live ones. This host must not take over a forgotten host's address blocks
-        until the list is empty.
+        Also starts anti-entropy over TCP with those that are alive. This host must not take over a forgotten
+        host's address blocks until the list is empty.
         """
         return self.survey.ask(self.others(), now)
 
     def use_seeds(self, seeds: Sequence[Address]) -> None:
-        """Replace the seed addresses."""
+        """Replace the seeds: the configured addresses that this host contacts to find the cluster."""
         self.greetings.seeds = tuple(seeds)
 
     def in_sync(self, now: float) -> bool:
@@ -484,11 +490,14 @@ class Node:
         return item
 
     def ring_key_due(self, now: float) -> bool:
-        """Return whether this host should call ``rotate`` on its own initiative (KeyExchange.due)."""
+        """Return whether this host should replace the ring key now, because an expelled host may have it."""
         return self.dismissal.record is None and self.ring_talk.due(self.me, self.swim.alive_ids(), now)
 
     def admit(self, applicant: Applicant, source: Address, now: float, wall_ms: int) -> None:
-        """Answer a host that wants to join with a token. First commit the records from Gate.paperwork."""
+        """Send the ring key or a refusal to a host that wants to join with a token.
+
+        The caller must first commit the records that Gate.paperwork returns for that host.
+        """
         self.ring_talk.answer_applicant(applicant, source, now, wall_ms)
 
     def refuses(self, host: HostId, key_id: int) -> str:
@@ -518,7 +527,8 @@ class Node:
             self._events.append(reply)
         elif reply.answer in (Answer.GIVEN, Answer.IN_USE):
             self.dismissal.cancel()
-            self._settle(now)  # switch keys first, so that the HELLO is encrypted with the new key
+            # Switch to the new ring key first, so that it encrypts the HELLO that starts the handshake.
+            self._settle(now)
             self._hello(source, now)
         else:
             self._events.append(Refused())
@@ -530,7 +540,8 @@ class Node:
 
     def _dismissed(self, record: Item, now: float) -> None:
         """Store the record that this host was forgotten, now that the other members have confirmed it."""
-        if record.version == FOUNDING:  # this host was refused the ring key, so it could never sync
+        # This host learnt of its removal by being refused the ring key, so it can never sync with a peer.
+        if record.version == FOUNDING:
             self.set_in_sync(True, now)
         self.merge(record, None, now, flood=False)
 
@@ -540,7 +551,7 @@ class Node:
         self._events += events
 
     def send_at_once(self, host: HostId, item: Item, now: float) -> None:
-        """Send one record to a host immediately, bypassing the outbox. Does nothing without a session."""
+        """Send one record to a host at once, without pacing, if that host's session is known."""
         if self.sealer.session_of(host) is not None:
             self._seal(host, join([encode_message(msg.News((item,)))]), now)
 
@@ -618,7 +629,10 @@ class Node:
             del self._fetching[next(iter(self._fetching))]
 
     def _compare_buckets(self, sender: HostId, theirs: msg.Buckets, now: float) -> None:
-        """Answer a peer's bucket hashes with stamps (spread/repair.py), or sync if too much differs."""
+        """Compare a peer's digest buckets with this host's, and continue the anti-entropy exchange.
+
+        If few buckets differ, send the keys and versions of their records. If many differ, switch to TCP.
+        """
         if theirs.count & (theirs.count - 1) or theirs.count > DATAGRAM_BUCKETS:
             self.counters["refused bucket count"] += 1
             return
@@ -635,7 +649,7 @@ class Node:
             self._urgent(sender, messages)
 
     def _asked_for(self, theirs: msg.Stamps) -> bool:
-        """Return whether a Stamps message is a plausible answer to a Buckets message from this host.
+        """Return whether a peer's list of record versions plausibly answers this host's bucket hashes.
 
         Its bucket count may be half of this host's, because the digest table may have doubled meanwhile. A
         lower count is refused: each bucket would hold too many records for a repair over UDP.
@@ -645,11 +659,13 @@ class Node:
         return few and not count & (count - 1) and 2 * count >= own
 
     def _take(self, item: Item, source: HostId | None, now: float, *, flood: bool = True) -> None:
-        """Validate and merge one record. If it is newer, forward it to the neighbours."""
+        """Validate and merge one record. If it is new to this host and ``flood`` is set, gossip it on."""
         if item.kind == Kind.MEMBER and not obeyed(item):
-            # Do not store an implausible record: the host that it describes might be unable to refute it.
+            # Do not store an invalid membership record: the host that it describes might be unable to refute
+            # it.
             self.counters["refused wild claim"] += 1
-            self.swim.observe(item, now)  # only so that swim emits a WildClaim event
+            # Swim ignores the invalid record, but reports it with a WildClaim event.
+            self.swim.observe(item, now)
             return
         if self._warden.watches(item) and self.store.newer(item):
             accepted = self._warden.judge(item, source, now)
@@ -687,14 +703,15 @@ class Node:
             self.place(item, now)
             if item.id in self.swim.members or item.id not in self.store.shut_out:
                 self.swim.observe(item, now)
-            else:  # a new host that is not admitted: track it without events, as its admission may follow
+            else:
+                # The host is new and not admitted. Track it without events, because its admission may follow.
                 self.swim.load(item, now)
         elif source is not None and self._mine(item):
             what = "a peer holds newer records of this host than its own disk"
             self.distrust(f"{what}: the state was lost or rolled back", now)
 
     def _mine(self, item: Item) -> bool:
-        """Return whether only this host can have written a record. If so, the record should be on its disk.
+        """Return whether only this host can have written a record, which should then be on this host's disk.
 
         Records of unknown kinds never count, because this version cannot tell what their id refers to.
         """
@@ -754,7 +771,8 @@ class Node:
         if digest == self.store.digest:
             self.survey.matched(peer)
             self._agreed(peer, now)
-            self.in_sync(now)  # store the result now: it would change if an agreeing peer failed later
+            # Evaluate now, so that a true result is cached before a peer with a matching digest can fail.
+            self.in_sync(now)
             return
         self._equal.discard(peer)
         self._differing += 1
@@ -781,7 +799,10 @@ class Node:
         self._urgent(peer, repair.bucket_messages(self.store, self.store.digests.count))
 
     def _want_sync(self, peer: HostId, address: Address, now: float) -> bool:
-        """Start a sync unless one with this peer is open. Return False if too many are open to start one."""
+        """Request anti-entropy over TCP with ``peer``, unless such a sync is already running.
+
+        Returns False if the limit of concurrent syncs (SYNCS_AT_ONCE) is reached, and otherwise True.
+        """
         if sum(now - since < SYNC_TIMEOUT_S for since in self._syncing.values()) >= SYNCS_AT_ONCE:
             return False
         if now - self._syncing.get(peer, -1e9) >= SYNC_TIMEOUT_S:
@@ -793,7 +814,7 @@ class Node:
 
     # --- draining -------------------------------------------------------------------------------------------
     def _settle(self, now: float) -> None:
-        """Do the work that follows every input: switch keys, forward new records and pack datagrams."""
+        """Do the work that follows every input: switch ring keys, forward new records and pack datagrams."""
         if self._relearning and self.in_sync(now):
             self._relearning = False
             what = "this host has recovered its lost or rolled-back state"
@@ -813,7 +834,7 @@ class Node:
             self._seal(host, plaintext, now)
 
     def _carry(self, now: float) -> None:
-        """Act on swim's records, messages and events until it produces no more."""
+        """Process the records, messages and events from the failure detector, until none remain."""
         while True:
             items, flood = self.swim.take_items(), self.swim.take_flood()
             sends, events = self.swim.take_sends(), self.swim.take_events()
@@ -828,16 +849,18 @@ class Node:
             for host, message in sends:
                 member = self.swim.members.get(host)
                 if isinstance(message, msg.Ping) and member is not None and member.state == "failed":
-                    # Send a HELLO too. If both hosts have restarted, they have no session for the ping.
+                    # Start a handshake too. If both hosts have restarted, neither knows the other's session,
+                    # so the ping cannot be encrypted.
                     self.greetings.greet(member.address, now)
                 self._outbox.urgent(host, encode_message(message))
             for event in events:
                 self._swim_event(event, now)
 
     def _pad(self, peer: HostId, nonce: int, size: int) -> None:
-        """Queue an MTU probe that makes an IP packet of ``size`` bytes.
+        """Queue an MTU probe, padded so that its IP packet has ``size`` bytes.
 
-        Without a session nothing is sent. Pings will establish one, and the probe is retried.
+        If the peer's session is unknown, nothing is sent. The regular pings will trigger a handshake, and the
+        probe is retried.
         """
         address = self.address_of(peer)
         if address is not None and self.sealer.session_of(peer) is not None:
@@ -864,10 +887,10 @@ class Node:
                 self._events.append(event)
 
     def _unread(self, peer: HostId, now: float) -> None:
-        """Note a peer that answers over TCP but not UDP, and renew the session if that may be the cause.
+        """Note a peer that answers over TCP but not UDP, and switch to a new session if that may help.
 
         If two peers in a row (or the only peer) answer only over TCP, they are probably rejecting this host's
-        session. If a new session does not help, the network is at fault, so there is no second renewal.
+        session. If a new session does not help, the network is at fault, so there is no second switch.
         """
         self._unread_by.add(peer)
         if len(self._unread_by) == min(2, len(self.swim.alive_ids()) - 1):

@@ -51,7 +51,8 @@ class Dismissal:
         self.record: Item | None = None
         self.deadline = math.inf
         self._heard_at = -math.inf
-        # The members that refused to give this host the ring key. True if they also confirmed its removal.
+        # Maps each member that refused this host the ring key to whether it also confirmed this host's
+        # removal.
         self._answers: dict[HostId, bool] = {}
         self._asked = False
 
@@ -88,16 +89,17 @@ class Dismissal:
         return not self._survey.ask((member for member in self._witnesses() if member.id != host), now)
 
     def cancel(self) -> None:
-        """Discard the unconfirmed report that this host was forgotten. If it is true, peers repeat it."""
+        """Discard the unconfirmed report that this host was forgotten. Peers will repeat a true report."""
         if self.record is not None:
             self._clear()
             self._report(REINSTATED("the report that this host was forgotten is not confirmed"))
 
     def tick(self, heard_at: float, now: float) -> list[Member]:
-        """Return the members to ask for the ring key now. Once all have confirmed the removal, accept it.
+        """Return the members to ask now whether this host was forgotten.
 
-        ``heard_at`` is when this host last read a datagram. The removal is accepted only after a round of
-        requests, so that this host has time to learn of members that joined while it was off.
+        Once all members have confirmed the removal, accept it and return []. The caller asks by requesting
+        the ring key. ``heard_at`` is when this host last read a datagram. The removal is accepted only after
+        a round of requests, so that this host has time to learn of members that joined while it was off.
         """
         record = self.record
         if record is None or not isinstance(record.body, Forgotten) or now < self.deadline:
@@ -112,7 +114,9 @@ class Dismissal:
             self._accept(record, now)
             return []
         self._asked, self.deadline = True, now + ASK_EVERY_S
-        again = self._some(witnesses, 2)  # without fresh refusals, the record is dropped after STALE_S
+        # Keep asking two members: unless some member repeats that this host was forgotten, the report is
+        # dropped after STALE_S.
+        again = self._some(witnesses, 2)
         silent = [member for member in missing if member.id not in self._answers]
         names = text_first(sorted(member.facts.name for member in silent or missing), PEERS_NAMED_MAX)
         text = (
@@ -138,7 +142,8 @@ class Dismissal:
             member
             for member in self._swim.members.values()
             if member.id != self._swim.me
-            and member.facts.signer  # versions without a signing key do not answer
+            # A host without a signing key runs an earlier version of meshd, which does not answer.
+            and member.facts.signer
             and member.id not in self._authority.expelled
             and member.id not in self._store.shut_out
             and (member.state != State.LEFT or self._store.get(Kind.FORGOTTEN, member.id) is not None)

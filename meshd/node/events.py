@@ -18,14 +18,14 @@ class Changed(msgspec.Struct, frozen=True):
 
 
 class SyncWanted(msgspec.Struct, frozen=True):
-    """Asks the caller to run a SyncSession with ``peer`` over TCP, and then to call Node.sync_ended."""
+    """Asks the caller to run anti-entropy with ``peer`` over TCP, and then to call Node.sync_ended."""
 
     peer: HostId
     address: Address
 
 
 class FetchWanted(msgspec.Struct, frozen=True):
-    """Open a stream and request ``keys``, whose records are too large for a datagram."""
+    """Asks the caller to fetch the records ``keys`` from ``peer`` over TCP: they exceed a datagram."""
 
     peer: HostId
     address: Address
@@ -54,7 +54,7 @@ class PathChanged(msgspec.Struct, frozen=True):
 
 
 class RingChanged(msgspec.Struct, frozen=True):
-    """The keyring has changed and must be stored. ``rotated`` is set if the primary key changed."""
+    """The keyring has changed and must be saved. ``rotated`` is true if the key used for sending changed."""
 
     ring: Keyring
     rotated: bool
@@ -72,7 +72,7 @@ class Refused(msgspec.Struct, frozen=True):
 
 
 class Withdrawn(msgspec.Struct, frozen=True):
-    """An expulsion has invalidated a record. It was removed from the store, and must be removed from disk."""
+    """An expulsion has invalidated ``item``. The record has left the store, and must be deleted from disk."""
 
     item: Item
 

@@ -11,7 +11,8 @@ from meshd.wire import rolls
 from meshd.wire.hostkeys import expulsion, signed
 from meshd.wire.rolls import Keys
 
-FORMER_MAX = 16  # limit on former operator keys; the maximum length of HostFacts.former_operators
+# The most former operator keys that a host keeps, which is all that HostFacts.former_operators can hold.
+FORMER_MAX = 16
 
 
 def remaining(node: Node) -> list[Member]:
@@ -36,7 +37,7 @@ def staying(node: Node, expelled: HostId, without: Collection[HostId] = ()) -> l
 
 
 def draw_up(node: Node, expelled: HostId, salt: bytes, without: Collection[HostId] = ()) -> Roll | None:
-    """Make the unsigned roll for an expulsion. Return None if the cluster is too large for one."""
+    """Build the unsigned roll for an expulsion, or return None if the roll would not fit in a record."""
     keys = {
         member.id: Keys(member.facts.key, member.facts.signer) for member in staying(node, expelled, without)
     }
@@ -88,7 +89,7 @@ def signed_again(item: Item, signature: bytes, now_ms: int) -> Item:
 def former_operators(
     node: Node, cluster: bytes, former: Sequence[bytes], operator: bytes
 ) -> tuple[bytes, ...]:
-    """Return up to FORMER_MAX former operator keys to keep, preferring those that signed stored records."""
+    """Return up to FORMER_MAX former operator keys to keep. Keys that signed stored records are preferred."""
     keys = [key for key in dict.fromkeys(reversed(former)) if key not in (b"", operator)]
     if len(keys) > FORMER_MAX:
         keys.sort(key=lambda key: not _in_use(node, cluster, key))

@@ -12,7 +12,9 @@ from meshd.node.survey import Survey
 from meshd.state.store import Store
 from meshd.swim.members import Member, State
 
-PEERS = 2  # compare with this many live hosts (if available), because one peer may be out of date too
+# How many live peers (if there are that many) to compare records with, because a single peer may be out of
+# date too.
+PEERS = 2
 
 
 class Freshness:
@@ -40,7 +42,7 @@ class Freshness:
             self._write(tuple(member.id for member in others), now)
 
     def compared(self, peer: HostId, now: float) -> None:
-        """Note that this host has all of a peer's records. With enough peers, granting addresses resumes."""
+        """Note that this host has all of a peer's records. After enough such peers, it may grant again."""
         if self._listed():
             self._compared.add(peer)
             if not self._pending():

@@ -20,15 +20,16 @@ TOKEN_ID_DIGITS = 8
 
 
 class NotCurrent(Exception):
-    """This host's own ring key may be outdated, so it cannot answer a request for the key yet."""
+    """This host's ring key may be outdated, so this host cannot answer requests for the ring key yet."""
 
 
 class Applicant(NamedTuple):
-    """A host that asks for the ring key with a token."""
+    """A host that presents a join token to ask for the ring key."""
 
     host: HostId
     question: Question
-    token: Item  # the token's INVITATION record; for the shared token, a stand-in that is not stored
+    # The join token's INVITATION record; if the token is the ring key itself, a stand-in that is not stored.
+    token: Item
 
 
 class Gate:
@@ -43,9 +44,10 @@ class Gate:
     def refusal(
         self, host: HostId, key: bytes, token: Invitation | None = None, now_ms: int = 0
     ) -> Answer | None:
-        """Return why the host with this public key does not get the ring key, or None if it does.
+        """Return why ``host``, whose public key is ``key``, is refused the ring key, or None if it gets it.
 
-        Every answer that carries a ring key is decided here. Raises NotCurrent.
+        No answer carries a ring key without passing this check. Raises NotCurrent if this host's ring key may
+        be outdated.
         """
         authority = self._authority
         if host in authority.expelled:
@@ -78,7 +80,7 @@ class Gate:
 
     @property
     def current(self) -> bool:
-        """Whether this host has the cluster's ring key, and no known expelled host can have it too."""
+        """Whether this host has the newest ring key, and no known expelled host can have that key."""
         record = self.record
         version = FOUNDING if record is None else record.version
         if version != self._keys.version or not self.record_is_current:
@@ -87,9 +89,10 @@ class Gate:
         return recorded and self._authority.complete
 
     def briefing(self, had: Version) -> list[Item]:
-        """Return the expulsion records to send with the ring key to a host whose key had version ``had``.
+        """Return the expulsion records to send along with the ring key to another host.
 
-        The receiver needs them before it can give the key to other hosts.
+        ``had`` is the version of that host's previous ring key. That host needs the records before it can
+        pass the new key on.
         """
         since = max(had.incarnation, self._keys.version.incarnation - 1)
         records: list[Item | None] = []
@@ -102,7 +105,7 @@ class Gate:
 
     # --- tokens ---------------------------------------------------------------------------------------------
     def token(self, key: RingKey, *, once: bool, expires_ms: int, now_ms: int) -> Item:
-        """Build the record of a join token whose secret is ``key``. Rotating the ring key invalidates it."""
+        """Build the record of a join token whose secret is ``key``. A ring key rotation voids the token."""
         body = Invitation(key.id, key.secret, once, expires_ms, (), check(self._keys.key), now_ms)
         return Item(Kind.INVITATION, token_key(key), Version(0, now_ms, self._me), body)
 
@@ -140,7 +143,7 @@ class Gate:
         return bound
 
     def applicant(self, datagram: bytes, now: float) -> Applicant | None:
-        """Return the sender of a JOIN_ASK with the token that it used, or None if no known token fits."""
+        """Return the sender of a join request and the token that it used, or None if no known token fits."""
         key_id = PREFIX.unpack_from(datagram)[2]
         shared = map(self.shared_token, self._keys.ring(now).keys)
         for token in (*self._store.live(Kind.INVITATION), *shared):
@@ -161,9 +164,10 @@ class Gate:
         return self.refusal(applicant.host, applicant.question.public, invitation(token), now_ms)
 
     def paperwork(self, applicant: Applicant, now_ms: int) -> list[Item]:
-        """Return the records that must be on disk before an applicant is answered. Raises NotCurrent.
+        """Return the records to write to disk before answering a host that joins with a token.
 
-        Storing them first ensures that a single-use token never admits two hosts.
+        The records note the token's use and admit the host. Storing them first ensures that a single-use
+        token never admits two hosts. Raises NotCurrent if this host's ring key may be outdated.
         """
         if self.judge(applicant, now_ms) is not None:
             return []

@@ -1,8 +1,8 @@
-"""Decides which addresses this host sends a HELLO to, and when.
+"""Decides when, and to which addresses, this host sends a HELLO: the datagram that starts a handshake.
 
-A HELLO starts the handshake with a peer. Until some peer is alive, this host greets the seeds and all known
-members. After that it greets only the seeds that are not live members, since that is how two separate
-clusters merge. An unanswered HELLO is retried a few times.
+Until some peer is alive, HELLOs go to the seeds (the configured addresses) and to all known members. After
+that they go only to the seeds that are not live members, since that is how two separate clusters merge. An
+unanswered HELLO is retried a few times.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -10,17 +10,19 @@ from collections.abc import Callable, Mapping, Sequence
 from meshd.model import Address, HostId, Rng
 from meshd.swim.members import Member, State
 
-JOIN_RETRY_S = 1.0  # how often a host without a live peer sends a HELLO to its seeds
-JOIN_TARGETS = 64  # the most addresses that are sent a HELLO in one round
-SEED_CHECK_S = 10.0  # how often a HELLO is sent to each seed that is not a live member
-HELLO_RETRY_S = 0.2  # first retry delay for an unanswered HELLO; it doubles up to JOIN_RETRY_S
+# How often a host without a live peer tries a handshake with the seeds and the known members.
+JOIN_RETRY_S = 1.0
+JOIN_TARGETS = 64  # the most addresses with which a handshake is started in one round
+SEED_CHECK_S = 10.0  # how often a handshake is tried with each seed address that belongs to no live member
+# The delay before an unanswered handshake request (HELLO) is first repeated; later delays double.
+HELLO_RETRY_S = 0.2
 
 
 class HelloSchedule:
-    """The schedule of HELLOs.
+    """Schedules HELLOs, the datagrams that start a handshake in which two hosts learn each other's session.
 
-    ``own`` is this host's address, which is never greeted. ``hello`` sends a HELLO. ``unanswered`` is called
-    with each address that did not answer one.
+    ``own`` is this host's address, to which no HELLO is sent. ``hello`` is called to send a HELLO.
+    ``unanswered`` is called with each address that has not answered in time.
     """
 
     def __init__(
@@ -37,7 +39,8 @@ class HelloSchedule:
         self._rng = rng
         self._hello = hello
         self._unanswered = unanswered
-        # For each unanswered address: when the next HELLO is due, and the delay after that retry.
+        # For each address that has not answered a handshake request: when to retry, and the delay after that
+        # retry.
         self._retries: dict[Address, tuple[float, float]] = {}
         self._greeted_at: dict[Address, float] = {}
         self._join_at = now
@@ -48,27 +51,27 @@ class HelloSchedule:
         return min([self._join_at, *(at for at, _ in self._retries.values())])
 
     def restart(self, now: float) -> None:
-        """Greet all hosts again, because this host has a new session."""
+        """Schedule a new handshake with all hosts, because this host has a new session."""
         self._greeted_at.clear()
         self._first, self._join_at = True, now
 
     def hurry(self, now: float) -> None:
-        """Bring the next round of HELLOs forward, because a member's state has changed."""
+        """Bring the next round of handshake attempts forward, because a member's state has changed."""
         self._join_at = min(self._join_at, now + JOIN_RETRY_S)
 
     def greet(self, address: Address, now: float) -> None:
-        """Send a HELLO to ``address``, unless one was just sent."""
+        """Start a handshake by sending a HELLO to ``address``, unless a HELLO was just sent there."""
         if address != self.own and now - self._greeted_at.get(address, -1e9) >= HELLO_RETRY_S:
             self._greeted_at[address] = now
             self._hello(address, now)
             self._retries[address] = (now + HELLO_RETRY_S, 2 * HELLO_RETRY_S)
 
     def answered(self, address: Address) -> None:
-        """Stop greeting ``address``."""
+        """Stop repeating the handshake request to ``address``, which has answered."""
         self._retries.pop(address, None)
 
     def tick(self, members: Mapping[HostId, Member], now: float) -> None:
-        """Send the HELLOs that are due."""
+        """Send the handshake requests (HELLOs) that are due, including retries."""
         self.join(members, now)
         for address, (at, wait) in list(self._retries.items()):
             if now >= at:
@@ -81,7 +84,10 @@ class HelloSchedule:
                     self._retries[address] = (now + wait, 2 * wait)
 
     def join(self, members: Mapping[HostId, Member], now: float) -> None:
-        """Send HELLOs to the seeds that are not live members and, if no peer is alive, to known members."""
+        """If a round is due, start handshakes with the seed addresses that belong to no live member.
+
+        In the first round, and while no peer is alive, all seeds and known members are contacted.
+        """
         if now < self._join_at:
             return
         alive = {member.address for member in members.values() if member.state == State.ALIVE} - {self.own}

@@ -24,14 +24,17 @@ QUESTIONS_PER_S = 200.0  # rate limit for ring key requests from all sources; ea
 UNREADABLE_PER_S = 20.0
 ASKED_AT_ONCE = 2
 WAITING_MAX = 64  # the most key requests that are queued until this host has the current ring key
-# A new ring key normally follows an expulsion at once. If none appears within this time, a host creates one.
+# A new ring key normally follows an expulsion at once. If no new key appears within this time, another host
+# creates the key.
 DUE_AFTER_S = 2.0
 # If an announced ring key has not arrived within this time, assume that the only host that had it is down.
 LOST_AFTER_S = 20.0
-# Hosts take turns, in order of id, to create a missing ring key. Each waits this much longer than the last.
+# Hosts take turns, in order of id, to create a missing ring key. Each host waits this much longer than the
+# host before it.
 NEXT_MAKER_S = 10.0
 OFFER_EVERY_S = 1.0
-# After this many unanswered attempts to join with a token, a host also waits this many seconds between them.
+# After this many unanswered attempts to join with a token, a host slows down. The same number is then the
+# interval between attempts, in seconds.
 OFFER_SLOWLY_AFTER = 60
 
 
@@ -43,7 +46,7 @@ class Refusal(NamedTuple):
 
 
 class _Waiting(NamedTuple):
-    """A member's verified request that has not been answered yet."""
+    """A member's request for the ring key that was verified, but has not been answered yet."""
 
     key: bytes
     question: Question
@@ -84,7 +87,7 @@ class KeyExchange:
         self._unreadable = TokenBucket(UNREADABLE_PER_S)
         self._waiting: dict[HostId, _Waiting] = {}
         self._due_since = math.inf
-        # Hashes of the expulsions and of the rolls that were known when the ring key was last current.
+        # Hashes of the expulsions and of the rolls that this host knew when its ring key was last up to date.
         self._basis: tuple[bytes, bytes] | None = None
         self._safe: list[RingKey] = []  # ring keys that no expelled host can have, the newest last
         self._offer: tuple[RingKey, Sequence[Address]] | None = None
@@ -99,7 +102,11 @@ class KeyExchange:
         return min(self._offer_at, self._keys.deadline())
 
     def receive(self, datagram: bytes, source: Address, now: float) -> JoinAsked | Reply | None:
-        """Process a request or an answer. Return an event if the caller must act. Raises WireError."""
+        """Process a request for the ring key, or an answer to such a request. Raises WireError.
+
+        Returns JoinAsked for a request with a join token, Reply for an answer that matters, and otherwise
+        None.
+        """
         if datagram[1] == Type.KEY_GIVE:
             return self._answered(datagram, now)
         if not self._questions.take(now):
@@ -111,9 +118,9 @@ class KeyExchange:
         return None
 
     def settle(self, now: float) -> None:
-        """If the ring key is current, drop keys that an expelled host may have and answer queued requests.
+        """If this host's ring key is up to date, answer the queued requests for that key.
 
-        Call this after every input.
+        Also stops accepting former ring keys that an expelled host may have. Call this after every input.
         """
         basis = self._authority.without, self._authority.stamp
         known = basis == self._basis and self._safe[-1] == self._keys.key
@@ -139,7 +146,11 @@ class KeyExchange:
 
     # --- answering ------------------------------------------------------------------------------------------
     def _answer(self, host: HostId, asked: _Waiting, now: float) -> None:
-        """Send a member the ring key or a refusal. If the member has a newer key, request it instead."""
+        """Answer a member's request with the ring key or a refusal, or ask the member for its newer key.
+
+        If this host's ring key may be outdated, the request is queued instead of answered. A member in good
+        standing that already has the same key gets no answer.
+        """
         theirs, mine = asked.question.version, self._keys.version
         try:
             refusal = self._gate.refusal(host, self._keys.public(host))
@@ -149,8 +160,8 @@ class KeyExchange:
                 if len(self._waiting) < WAITING_MAX:
                     self._waiting[host] = asked
                 return
-        # If the requester knows of an expulsion that this host missed, the expelled host may have forged the
-        # requester's removal. So ask the requester for its key instead of refusing it.
+        # The requester is marked as forgotten, but knows of an expulsion that this host missed. The expelled
+        # host may have forged that mark. So do not refuse the requester, but ask it for its ring key.
         knows_more = refusal == Answer.FORGOTTEN and theirs.incarnation > mine.incarnation
         if knows_more or (refusal is None and theirs > mine):
             self.ask(host, now, asked.source)
@@ -162,11 +173,11 @@ class KeyExchange:
                 self._brief(host, theirs)
 
     def answer_applicant(self, applicant: Applicant, source: Address, now: float, wall_ms: int) -> None:
-        """Give the holder of a token the key or a refusal."""
+        """Send the ring key or a refusal to a host that has presented a join token."""
         try:
             refusal = self._gate.judge(applicant, wall_ms)
         except NotCurrent:
-            return  # the applicant will retry
+            return  # this host's ring key may be outdated; the joining host will ask again
         if refusal is None:
             self._keys.know(applicant.host, applicant.question.public)
         secret = invitation(applicant.token).secret
@@ -184,7 +195,7 @@ class KeyExchange:
         return reply
 
     def offer(self, token: RingKey, addresses: Sequence[Address], now: float) -> None:
-        """Keep requesting the ring key with ``token`` until a host answers, in order to rejoin."""
+        """Rejoin the cluster: keep requesting the ring key with the join ``token`` until a host answers."""
         if token not in self._keys.ring(now).keys:
             self._offer, self._offer_at, self._offers, self.refusal = (token, addresses), now, 0, None
 
@@ -209,7 +220,7 @@ class KeyExchange:
                 self._send(self._keys.ask_to_join(token, self._public, now), address)
 
     def unreadable(self, source: Address, now: float) -> None:
-        """Note a datagram under an unknown ring key, and ask its sender for the key."""
+        """Note a datagram that was encrypted with an unknown ring key, and ask its sender for that key."""
         self.last_unreadable = source, now
         if self._unreadable.take(now):
             self.ask_at(source, now)
@@ -245,8 +256,9 @@ class KeyExchange:
         self._due_since = min(self._due_since, now)
         waited_s = now - self._due_since
         if not self._keys.can_make(self._authority):
-            # This host's key may count an expulsion whose records never arrive, for example because the
-            # expelled host made the key. Allow another key to replace it.
+            # The version of this host's ring key may count an expulsion whose records never arrive, for
+            # example because the expelled host made the key. Lower the version, so that another ring key can
+            # replace this key.
             if waited_s >= LOST_AFTER_S:
                 self._keys.give_way()
             return False

@@ -12,8 +12,10 @@ from meshd.messages import MAX_ITEMS_PER_MESSAGE
 from meshd.model import HostId
 from meshd.wire.codec import encode_news, join
 
-NEWS_BYTES_PER_S = 8_000_000  # rate limit for all record updates, own and relayed: 64 Mbit/s
-NEWS_BURST_BYTES = 1_000_000  # about 800 full datagrams before pacing starts
+# Rate limit (64 Mbit/s) for all record updates, whether this host wrote them or forwards them.
+NEWS_BYTES_PER_S = 8_000_000
+# How much may be sent at once before the rate limit applies: about 800 full datagrams.
+NEWS_BURST_BYTES = 1_000_000
 
 _OVERHEAD = 16  # room for the msgpack array headers around the records in a datagram, rounded up
 
@@ -30,7 +32,7 @@ class _Queue:
 
 
 class Outbox:
-    """A queue per host, and one token bucket for all updates."""
+    """Outgoing messages, queued per host. One token bucket limits the rate of all record updates."""
 
     def __init__(self, now: float) -> None:
         self._queues: defaultdict[HostId, _Queue] = defaultdict(_Queue)
@@ -43,7 +45,7 @@ class Outbox:
         self._queues[to].urgent.append(message)
 
     def news(self, to: Iterable[HostId], item: bytes, *, own: bool) -> None:
-        """Queue one encoded item for several hosts."""
+        """Queue one encoded record for several hosts. ``own`` gives this host's updates priority."""
         for host in to:
             queue = self._queues[host]
             (queue.own if own else queue.relayed).append(item)
@@ -59,7 +61,7 @@ class Outbox:
         self._tokens = min(NEWS_BURST_BYTES, self._tokens + (now - self._filled_at) * NEWS_BYTES_PER_S)
         self._filled_at = now
         sent: list[tuple[HostId, bytes]] = []
-        for kind in ("own", "relayed"):  # own updates to all hosts go before any relayed ones
+        for kind in ("own", "relayed"):  # this host's updates go to all hosts before any forwarded updates do
             for host, queue in self._queues.items():
                 while queue.urgent or (self._tokens > 0 and getattr(queue, kind)):
                     sent.append((host, self._datagram(queue, getattr(queue, kind))))

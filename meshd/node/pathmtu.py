@@ -21,14 +21,15 @@ MTU_PROBE_TIMEOUT_S = 0.3  # the same timeout as for a direct ping (swim/probe.p
 # A packet size counts as too large after this many unanswered probes.
 MTU_PROBE_TRIES = 3
 
-# How often a path with the full MTU is measured again. One full-size probe costs as much as fifteen pings.
+# How often a path that carries the full underlay MTU is measured again. One full-size probe costs as much as
+# fifteen pings.
 WIDE_AGAIN_S = 600.0
 # How often a path with a reduced or unknown MTU is measured again, so that its alarm clears soon after a fix.
 NARROW_AGAIN_S = 10.0
 
 
 class Probe(msgspec.Struct, frozen=True):
-    """Send a probe to ``peer`` in an IP packet of ``size`` bytes, not to be fragmented."""
+    """A request to send ``peer`` an MTU probe, as an unfragmented IP packet of ``size`` bytes."""
 
     peer: HostId
     nonce: int
@@ -44,14 +45,14 @@ class Path(msgspec.Struct, frozen=True):
 
 
 class _Round(msgspec.Struct):
-    """One measurement of one path, starting at the full size."""
+    """One measurement of a path's MTU, which starts at the smaller of both hosts' underlay MTUs."""
 
     target: int
     floor: int
-    hint: int  # the previous result, which is probably still right
+    hint: int  # the path MTU from the previous measurement, which is probably still right
     size: int  # the size that is being probed
-    lost: int  # smallest size that went unanswered
-    carried: int = 0  # largest size answered
+    lost: int  # the smallest probe size that went unanswered
+    carried: int = 0  # the largest probe size that was answered
     confirming: bool = False
     left: int = MTU_PROBE_TRIES
     nonce: int = 0
@@ -68,7 +69,11 @@ class _Round(msgspec.Struct):
         return self._next()
 
     def unanswered(self) -> int | None:
-        """Note that all probes of ``size`` were lost. Returns the path MTU, None to go on, or 0 to stop."""
+        """Note that all probes of the current size were lost.
+
+        Returns the path MTU if the search is over, None if it goes on, or 0 if even the smallest size was
+        lost.
+        """
         if self.confirming:
             return self.carried
         if self.size == self.floor:
@@ -83,7 +88,8 @@ class _Round(msgspec.Struct):
         if not self.carried:
             self.size = self.floor
         elif self.carried + 1 == self.lost:
-            self.size, self.confirming = self.lost, True  # test it again, in case the loss was random
+            # Probe the smallest lost size again, in case the loss was random.
+            self.size, self.confirming = self.lost, True
         elif self.carried < self.hint < self.lost:
             self.size = self.hint
         elif self.carried == self.hint:
@@ -137,7 +143,7 @@ class PathMtu:
         return peer in self._soon or peer in self._rounds
 
     def carries(self, peer: HostId) -> int:
-        """Return the largest size known to pass, even during a measurement, or 0 if none is known."""
+        """Return the largest packet size known to reach ``peer``, even during a measurement; 0 if unknown."""
         found, known = self._rounds.get(peer), self.paths.get(peer)
         if found is not None and found.lost <= found.target:
             return found.carried
@@ -210,7 +216,10 @@ class PathMtu:
             self._next_at = min(self._next_at, now + MTU_PROBE_GAP_S)
 
     def _begin(self, now: float) -> None:
-        """Start the next measurement: urgent paths first, then each peer in turn once per WIDE_AGAIN_S."""
+        """Start the next measurement. Paths queued as urgent go first; the others take turns.
+
+        The turns are spaced so that each path is measured once per WIDE_AGAIN_S.
+        """
         if self._soon:
             peer = next(iter(self._soon))
             del self._soon[peer]

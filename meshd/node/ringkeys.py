@@ -52,16 +52,17 @@ FOUNDING = Version(0, 0, bytes(ID_BYTES))
 class Reply(NamedTuple):
     """The outcome of a key request."""
 
-    answer: Answer | None  # None if the reply had a key whose version lacks a valid operator signature
-    host: HostId  # the host that answered; b"" if the request used a token
+    # The answer code; None if the enclosed ring key's version lacks a valid operator signature.
+    answer: Answer | None
+    host: HostId  # the host that answered; b"" if the request was made with a join token
 
 
 class _Asked(NamedTuple):
     """A pending key request."""
 
-    key: bytes  # decrypts the answer
+    key: bytes  # the key that decrypts the answer
     at: float
-    host: HostId  # b"" if the request used a token
+    host: HostId  # the host that was asked; b"" if the request was made with a join token
 
 
 class RingKeys:
@@ -74,7 +75,7 @@ class RingKeys:
         self._trust = trust
         self._entropy = entropy
         self._given = VersionedKey(FOUNDING, ring.primary, bytes(ID_BYTES), b"")
-        # The other accepted keys and their expiry times.
+        # The former ring keys that are still accepted, each with its expiry time.
         self._others = dict.fromkeys(ring.keys[1:], math.inf)
         self._use_at = now
         self._publics: dict[HostId, bytes] = {}
@@ -94,7 +95,7 @@ class RingKeys:
         return self._given.key
 
     def ring(self, now: float) -> Keyring:
-        """Return the accepted keys, with the one for sending first."""
+        """Return the ring keys that this host accepts. The first is the key to encrypt with."""
         self._others = {key: until for key, until in self._others.items() if until > now}
         keys = [self._given.key, *self._others]
         if now >= self._use_at:
@@ -104,22 +105,22 @@ class RingKeys:
         return Keyring(tuple(keys[:RING_KEYS_MAX]))
 
     def deadline(self) -> float:
-        """Monotonic seconds when ``ring`` changes, or ``due_to_ask`` is to be called; may be inf."""
+        """When the keyring next changes or a key request is due, in monotonic seconds; may be inf."""
         return min([self._ask_at, self._use_at, *self._others.values()])
 
     def keep_only(self, keys: Container[RingKey]) -> None:
-        """Stop accepting former keys other than these."""
+        """Stop accepting the former ring keys that are not in ``keys``."""
         self._others = {key: until for key, until in self._others.items() if key in keys}
 
     def give_way(self) -> None:
-        """Lower this host's ring key version so that any other key with the same expulsion count wins."""
+        """Lower the version of this host's ring key, so that any key made after as many expulsions wins."""
         self._given = self._given._replace(version=FOUNDING._replace(incarnation=self.version.incarnation))
 
     def can_make(self, authority: Authority) -> bool:
-        """Return whether this host knows enough about the expulsions to create a replacement key.
+        """Return whether this host may create a ring key: it is on the roll and has all expulsion records.
 
-        A host that is not on the roll must not create one: other hosts that are not on the roll would get
-        that key, and it could later become the cluster's key.
+        If a host that is not on the roll created a key, other hosts that are not on the roll would get that
+        key, and it could later become the cluster's key.
         """
         known = max((body.number for body in authority.expelled.values()), default=0)
         return authority.complete and authority.on_record(self._me) and known >= self._wanted.incarnation
@@ -154,7 +155,8 @@ class RingKeys:
     def proved(self, version: Version, expelled: bytes, signature: bytes) -> bool:
         """Return whether a ring key's version (number of expulsions, counter, creator) is valid.
 
-        The operator must have signed that number, and the counter must leave room for later keys.
+        The operator must have signed the number of expulsions, and the counter must be low enough for later
+        keys to exceed it.
         """
         text = expulsion(self._trust.cluster, expelled, version.incarnation)
         expelled_so_many = not version.incarnation or self._trust.signed(signature, text)
@@ -173,7 +175,7 @@ class RingKeys:
         return True
 
     def know(self, host: HostId, public: bytes) -> None:
-        """Note a host's public key. The first one is kept, since a host's key never changes."""
+        """Remember a host's public key. Later keys are ignored, since a host's key never changes."""
         if public and host != self._me:
             self._publics.setdefault(host, public)
 
@@ -182,7 +184,10 @@ class RingKeys:
         return self._publics.get(host, b"")
 
     def _pair_key(self, host: HostId, ids: tuple[HostId, HostId]) -> bytes | None:
-        """Return the pairwise key for ``host``, or None if its public key is unknown or invalid."""
+        """Return the key that only this host and ``host`` share.
+
+        Returns None if the public key of ``host`` is unknown or invalid.
+        """
         try:
             return pair_key(self._trust.secret, self._publics[host], ids)
         except (KeyError, ValueError):
@@ -214,7 +219,10 @@ class RingKeys:
         return seal_question(kind, key_id, asked.key, self._me, question, self._entropy(NONCE_BYTES))
 
     def answered(self, datagram: bytes, now: float) -> Reply | None:
-        """Process an answer. Return its outcome, or None if it changes nothing. Raises WireError."""
+        """Process the answer to a request for the ring key, and adopt the enclosed key if it is newer.
+
+        Returns the outcome, or None if the answer changes nothing. Raises WireError.
+        """
         asked = self._questions.get(question_of(datagram))
         if asked is None or now - asked.at > QUESTION_S:
             raise WireError("not-asked")
@@ -234,7 +242,7 @@ class RingKeys:
         return Reply(Answer(answer), asked.host)
 
     def forget_questions(self) -> None:
-        """Drop all pending requests, because the hosts that were asked may have been expelled since."""
+        """Drop all pending ring key requests, because the asked hosts may have been expelled since."""
         self._questions.clear()
 
     # --- answering ------------------------------------------------------------------------------------------
@@ -248,7 +256,10 @@ class RingKeys:
         return key, open_question(key, datagram)
 
     def answer(self, key: bytes, question: Question, refusal: Answer | None, now: float) -> bytes:
-        """Build the answer to a request, encrypted with ``key``. ``refusal`` is from Gate.refusal."""
+        """Build the answer to a ring key request, encrypted with ``key``.
+
+        The answer carries the ring key if ``refusal`` is None, and otherwise the reason for refusing.
+        """
         given = VersionedKey(FOUNDING, RingKey(0, bytes(SECRET_BYTES)), b"", b"")
         answer = refusal
         if answer is None:

@@ -24,11 +24,12 @@ class Survey:
     def __init__(self, sync: Callable[[Member, float], bool]) -> None:
         self._sync = sync
         self._compared: set[HostId] = set()
-        self._begun: set[HostId] = set()  # peers whose running sync began after the last host removal
+        # The peers with a running sync (anti-entropy over TCP) that began after the last removal of a host.
+        self._begun: set[HostId] = set()
         self._queue: list[Member] = []
 
     def note(self, item: Item) -> None:
-        """Discard all comparisons if a new record removes a host from the cluster.
+        """If a new record removes a host from the cluster, require a new comparison with every peer.
 
         The removed host may have sent its last records to a peer after this host had compared with that peer.
         """
@@ -42,11 +43,11 @@ class Survey:
         self._compared.add(peer)
 
     def sync_began(self, peer: HostId) -> None:
-        """Record that this host has opened a sync."""
+        """Record that this host has started anti-entropy over TCP with ``peer``."""
         self._begun.add(peer)
 
     def sync_ended(self, peer: HostId, ok: bool, now: float) -> None:
-        """Record the outcome of a sync, and start the next one."""
+        """Record the outcome of anti-entropy over TCP with ``peer``, and start the queued exchanges."""
         if ok and peer in self._begun:
             self._compared.add(peer)
         self._begun.discard(peer)

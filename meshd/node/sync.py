@@ -30,7 +30,7 @@ Take = Callable[[Iterable[Item], HostId], None]
 
 
 class SyncSession:
-    """One side of one sync. ``finished`` becomes true once both sides have each other's records."""
+    """One host's side of an anti-entropy exchange over TCP. ``finished`` is set once it is complete."""
 
     def __init__(self, store: Store, peer: HostId, take: Take) -> None:
         self._store = store
@@ -38,8 +38,10 @@ class SyncSession:
         self._take = take
         self._opener = False
         self._phase = "open"
-        self._differing: dict[int, None] = {}  # bucket numbers; a dict, so that repeats take no memory
-        # Remember the bucket count that the peer is told, because the store's count may grow during the sync.
+        # The numbers of the digest buckets that differ; a dict, so that repeated numbers take no memory.
+        self._differing: dict[int, None] = {}
+        # Remember how many digest buckets this host reports to the peer, because the number may grow during
+        # the sync.
         self._own_count = store.digests.count
         self._count = 1
         self._send: dict[Key, Item] = {}
@@ -48,7 +50,7 @@ class SyncSession:
         self.finished = False
 
     def open(self) -> list[Message]:
-        """Return the opener's first messages."""
+        """Return the first messages to send. Only the host that opened the connection calls this."""
         self._opener = True
         return [self._greeting()]
 

@@ -40,7 +40,7 @@ NEWCOMERS_MAX = 1024
 
 
 class _Node(Protocol):
-    """The operations of core.Node through which the warden acts."""
+    """The methods of core.Node that Warden calls."""
 
     counters: Counter[str]
 
@@ -94,8 +94,9 @@ class Warden:
         if self._authority.rolls:
             new = member is None or not self._authority.knows(host, member.facts)
         else:
-            # Before the first roll, hosts need no admission, but it is recorded so that `meshctl expel` can
-            # show it. While this host is still joining it admits nobody, because all hosts are new to it.
+            # Before the first roll, a new host needs no admission. An admission is still recorded, so that
+            # `meshctl expel` can show how the host joined. While this host is still joining it admits nobody,
+            # because all hosts are new to it.
             new = member is None and isinstance(opened, Greeting) and self._node.established
         if not new or host == self._me or not self._gate.current:
             return
@@ -132,7 +133,7 @@ class Warden:
         return msgspec.structs.replace(item, version=item.version._replace(counter=Rank.LEFT))
 
     def _review_host(self, host: HostId, now: float) -> None:
-        """Start ignoring a known host that is not a member, or stop once it has been admitted."""
+        """Start ignoring ``host`` if it is no longer admitted, or stop ignoring it once it is admitted."""
         record, admitted = self._store.get(Kind.MEMBER, host), self._authority.member(host)
         if record is None or admitted == (host not in self._store.shut_out):
             return
@@ -165,8 +166,9 @@ class Warden:
     def _notice(self, item: Item, body: Forgotten) -> Item:
         """Return the record that tells an expelled host of its expulsion.
 
-        The record carries the operator's signature of the roll, not of the expulsion. With the latter, the
-        expelled host could create a ring key that replaces the cluster's new one.
+        The record carries the operator's signature of the roll, not the signature of the expulsion. With the
+        expulsion's signature, the expelled host could create a ring key that replaces the cluster's new ring
+        key.
         """
         if not body.roll:
             return item
@@ -188,7 +190,8 @@ class Warden:
         if isinstance(body, RingKeyFacts) and not self._ring.proved(
             item.version, body.expelled, body.signature
         ):
-            return self._refuse("ring key")  # no later key could replace such a forged version
+            # If a forged, very high version were accepted, no later ring key could replace that key.
+            return self._refuse("ring key")
         if not authority.genuine(item):
             return self._refuse("expulsion")
         if carries_authority(item) and source is not None and proofs.author(item) is None:
@@ -209,7 +212,7 @@ class Warden:
         return None
 
     def follow(self, item: Item, now: float) -> None:
-        """Act on a record that has entered the store."""
+        """Apply a newly stored roll, expulsion, admission or member record to the set of admitted hosts."""
         known = len(self._authority.rolls)
         self._authority.note(item)
         match item.body:
@@ -221,7 +224,7 @@ class Warden:
                 self._review_host(item.id, now)
 
     def _review(self, now: float, *, at_start: bool = False) -> None:
-        """Apply the rolls to all records and hosts.
+        """Withdraw the records and ignore the hosts that the current rolls do not allow.
 
         With ``at_start``, unsigned records are kept. An earlier version of meshd, which does not sign, may
         have run on this host and accepted them from members.
@@ -253,7 +256,8 @@ class Warden:
             self._node.set_in_sync(False, now)
         left = self._store.get(Kind.MEMBER, item.id) if item.kind == Kind.FORGOTTEN else None
         if change.item is None and left is not None and left.version.counter == Rank.LEFT:
-            # The withdrawn removal marked the host as left. Mark it as failed, which it can refute.
+            # The invalid FORGOTTEN record had made the host count as "left". Mark the host as failed instead,
+            # which it can refute if it is running.
             failed = Version(left.version.incarnation + 1, Rank.FAILED, left.version.writer)
             self._node.merge(msgspec.structs.replace(left, version=failed), None, now)
 

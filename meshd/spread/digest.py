@@ -17,7 +17,8 @@ from meshd.model import Key, Version
 
 # Buckets hold 8 to 16 records on average, so that one bucket's keys and versions fit in a datagram.
 BUCKET_ITEMS = 8
-SPLITS_A_PUT = 2  # while the table grows, each ``put`` splits this many buckets, at 20 us each
+# While the number of buckets is being doubled, each ``put`` splits this many buckets, at 20 us each.
+SPLITS_A_PUT = 2
 
 _MODULUS = 1 << (8 * DIGEST_BYTES)
 _BUCKET_MASK = (1 << (8 * BUCKET_HASH_BYTES)) - 1
@@ -55,9 +56,10 @@ class DigestTable:
         self._hasher = hashlib.blake2b(key=secret, digest_size=DIGEST_BYTES)
         self._hashes: dict[Key, int] = {}
         self._root = 0
-        self.count = 1  # the number of buckets: a power of two that grows with the state
+        self.count = 1  # the number of buckets: a power of two that grows with the number of records
         self._buckets = [_Bucket()]
-        self._halves: list[_Bucket] = []  # the next larger table: two buckets for each one split so far
+        # The buckets being built while their number is doubled: two for each bucket split so far.
+        self._halves: list[_Bucket] = []
 
     def __len__(self) -> int:
         return len(self._hashes)
@@ -94,7 +96,10 @@ class DigestTable:
             bucket.keys.pop(key, None)
 
     def _homes(self, key: Key) -> Iterator[_Bucket]:
-        """Yield the bucket of ``key`` and, if that is already split, its bucket in the next larger table."""
+        """Yield the bucket of a record's ``key``, and also its future bucket if the current one is split.
+
+        Buckets are split in two, a few at a time, while their number is being doubled.
+        """
         yield self._buckets[bucket_of(key, self.count)]
         if self._halves and (index := bucket_of(key, 2 * self.count)) < len(self._halves):
             yield self._halves[index]
@@ -130,7 +135,10 @@ class DigestTable:
         return b"".join((value & _BUCKET_MASK).to_bytes(BUCKET_HASH_BYTES, "big") for value in sums)
 
     def keys_in(self, buckets: Iterable[int], count: int) -> Iterator[Key]:
-        """Yield the keys in ``buckets``, numbered as in a table of ``count`` buckets."""
+        """Yield the keys of the records in ``buckets``.
+
+        The bucket numbers assume a total of ``count`` buckets.
+        """
         for bucket in buckets:
             if count <= self.count:
                 step = self.count // count

@@ -16,7 +16,7 @@ HASHES_PER_MESSAGE = 8192 // BUCKET_HASH_BYTES
 
 
 def bucket_messages(store: Store, count: int) -> list[Buckets]:
-    """Step 1: return this host's hashes of ``count`` buckets, in as few messages as possible."""
+    """Anti-entropy step 1: return this host's hashes of ``count`` buckets, in as few messages as possible."""
     hashes = store.digests.hashes(count)
     size = HASHES_PER_MESSAGE * BUCKET_HASH_BYTES
     return [
@@ -26,7 +26,7 @@ def bucket_messages(store: Store, count: int) -> list[Buckets]:
 
 
 def differing(store: Store, theirs: Buckets) -> list[int]:
-    """Return the buckets in this message whose hash differs from this host's."""
+    """Return the numbers of the buckets whose hash in a peer's message differs from this host's hash."""
     width = BUCKET_HASH_BYTES
     mine = store.digests.hashes(theirs.count)[theirs.first * width :]
     most = min(len(mine), len(theirs.hashes)) // width
@@ -39,13 +39,16 @@ def _stored(store: Store, keys: Iterable[Key]) -> Iterator[Item]:
 
 
 def stamps(store: Store, buckets: Iterable[int], count: int) -> list[Stamp]:
-    """Return the stamps of all records in ``buckets``."""
+    """Return the stamp (key and version) of every record in ``buckets``."""
     items = _stored(store, store.digests.keys_in(buckets, count))
     return [Stamp(item.kind, item.id, item.version) for item in items]
 
 
 def stamp_messages(store: Store, buckets: Iterable[int], count: int, limit: int) -> Iterator[Stamps]:
-    """Step 2: yield the stamps of ``buckets``, at most ``limit`` per message unless one bucket has more."""
+    """Anti-entropy step 2: yield messages with the keys and versions of the records in ``buckets``.
+
+    A message lists at most ``limit`` records, unless a single bucket has more.
+    """
     held: list[int] = []
     page: list[Stamp] = []
     for bucket in buckets:
@@ -62,7 +65,7 @@ def stamp_messages(store: Store, buckets: Iterable[int], count: int, limit: int)
 def few_stamps(
     store: Store, buckets: Sequence[int], count: int, *, most_buckets: int, limit: int
 ) -> list[Stamps] | None:
-    """Return the stamps of ``buckets`` for repair over UDP, or None if there are too many to send that way.
+    """Return messages with the keys and versions in ``buckets``, or None if there are too many for UDP.
 
     The limits are checked first, so that a peer with little state cannot make this host list all its records.
     """
@@ -75,7 +78,7 @@ def few_stamps(
 
 
 def compare(store: Store, theirs: Stamps) -> tuple[list[Item], list[Key]]:
-    """Step 3: return the records that the sender needs, and the keys of those that this host needs.
+    """Anti-entropy step 3: return the records that the sender needs, and the keys of those this host needs.
 
     A host needs a record if it lacks it or has an older version.
     """

@@ -14,14 +14,14 @@ import hashlib
 
 from meshd.model import HostId, Rng
 
-# This gives 2 * RINGS neighbours. In simulation, an update reaches the last of 1,000 hosts after 2.9 round
-# trips at 1 % loss.
+# The number of orderings (rings) of the hosts. A host gossips to its two neighbours in each ring. In
+# simulation, an update reaches the last of 1,000 hosts after 2.9 round trips at 1 % loss.
 RINGS = 3
 RANDOM_NEIGHBOURS = 1  # extra random recipients, in case hosts disagree about the membership and the rings
 
 
 class Rings:
-    """The rings of all hosts that receive updates, including this one."""
+    """Several circular orderings (rings) of all live hosts, which determine this host's gossip neighbours."""
 
     def __init__(self, me: HostId) -> None:
         self._me = me
@@ -35,7 +35,7 @@ class Rings:
         return len(self._hosts)
 
     def add(self, host: HostId) -> None:
-        """Put a host on the rings, if it is not there."""
+        """Add a host to the candidates for gossip neighbours, if it is not among them."""
         if host in self._hosts:
             return
         self._hosts.add(host)
@@ -44,7 +44,7 @@ class Rings:
         self._neighbours = self._others = None
 
     def remove(self, host: HostId) -> None:
-        """Take a host off the rings, if it is there."""
+        """Remove a host from the candidates for gossip neighbours, if it is among them."""
         if host not in self._hosts or host == self._me:
             return
         self._hosts.discard(host)

@@ -13,7 +13,11 @@ If the namespace is not known, the pair is UNKNOWN_NETNS and the container runti
 
 
 def place_of(cookie: int, ifname: str, owner: str) -> Place:
-    """Return the key that distinguishes an endpoint from the others on this host."""
+    """Return the pair that identifies an endpoint on this host: namespace cookie and interface name.
+
+    If the namespace is unknown, ``owner`` (the container runtime's name for the endpoint) replaces
+    ``ifname``.
+    """
     return (cookie, owner) if cookie == UNKNOWN_NETNS else (cookie, ifname)
 
 
@@ -21,7 +25,10 @@ class AttachmentIndex(IndexedDict[EndpointId, Attachment]):
     """This host's attachments. Callers must not modify the sets that the methods return."""
 
     def at(self, boot_id: str, place: Place) -> Set[EndpointId]:
-        """Return the endpoint with this namespace and interface name. Old versions may have left several."""
+        """Return the endpoints with this network namespace and interface name.
+
+        There is normally at most one, but earlier versions of meshd may have left several.
+        """
         return self._under((boot_id, place))
 
     def within(self, boot_id: str, cookie: int) -> Set[EndpointId]:
@@ -37,11 +44,11 @@ class AttachmentIndex(IndexedDict[EndpointId, Attachment]):
         return self._under(("owner", owner))
 
     def on(self, parent: str) -> Set[EndpointId]:
-        """Return the macvlan and ipvlan endpoints on a parent. Pass "" for those whose parent is unknown."""
+        """Return the macvlan and ipvlan endpoints on a parent interface ("" for an unknown parent)."""
         return self._under(("parent", parent))
 
     def hosts_own(self) -> Set[EndpointId]:
-        """Return the endpoints that connect this host itself to a network (at most one per network)."""
+        """Return this host's --host-access endpoints, which connect the host itself to a network."""
         return self._under(HOST_NETNS)
 
     def has_device(self, name: str) -> bool:
@@ -53,7 +60,8 @@ class AttachmentIndex(IndexedDict[EndpointId, Attachment]):
         labels: list[Hashable] = [(value.boot_id, place), ("device", value.host_if)]
         if value.owner:
             labels.append(("owner", value.owner))
-        if value.host_if == value.peer_if:  # a macvlan or ipvlan device, which has no separate peer
+        # A macvlan or ipvlan device, which unlike a veth pair has no second end.
+        if value.host_if == value.peer_if:
             labels.append(("parent", value.parent))
         if value.netns_cookie == HOST_NETNS:
             labels.append(HOST_NETNS)

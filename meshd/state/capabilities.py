@@ -1,4 +1,4 @@
-"""Which optional features each member's version supports, so that a feature is used only when all do.
+"""Tracks which optional features each member supports, so that a feature is used only if all members do.
 
 The list is in MemberFacts, which a daemon rewrites at every start. So it disappears, as it should, when a
 host is rolled back to an earlier version. HostFacts would not do, because earlier versions preserve the
@@ -24,9 +24,10 @@ HOSTS_NAMED = 5  # the most hosts that one error message lists
 
 
 def lacking(feature: str, members: Iterable[Member], gone: Collection[HostId]) -> list[Member]:
-    """Return the members whose version lacks ``feature``, sorted by name.
+    """Return the members whose version of meshd lacks ``feature``, sorted by name.
 
-    Members that are down count, because their containers may still run. Hosts in ``gone`` do not.
+    Members that are down are included, because their containers may still run. The hosts in ``gone``, which
+    have left permanently, are not.
     """
     found = [m for m in members if feature not in m.facts.features and m.id not in gone]
     return sorted(found, key=lambda member: member.facts.name)

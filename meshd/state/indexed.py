@@ -24,7 +24,7 @@ class IndexedDict(dict[K, V], ABC):
         """Return the secondary keys under which a value is indexed."""
 
     def _under(self, label: Hashable) -> Set[K]:
-        """Return the keys of the values that have ``label``. The caller must not modify the result."""
+        """Return the dict keys of the values with the secondary key ``label``. Do not modify the result."""
         return self._index.get(label, {}).keys()
 
     def _list(self, key: K, value: V) -> None:

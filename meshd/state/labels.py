@@ -11,9 +11,10 @@ from meshd.errors import BadRequest
 
 Labels = tuple[str, ...]
 
-LABELS_MAX = 32  # per endpoint
+LABELS_MAX = 32  # the most labels per endpoint
 LABEL_MAX_CHARS = 255  # the longest "key=value" string
-TOTAL_MAX_CHARS = 2048  # for all of an endpoint's labels together, because every host keeps them in memory
+# The limit on the total length of an endpoint's labels, because every host keeps them in memory.
+TOTAL_MAX_CHARS = 2048
 
 # Docker and podman network options with this prefix set an endpoint label.
 OPTION_PREFIX = "label."

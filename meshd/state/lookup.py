@@ -14,7 +14,8 @@ from meshd.model import HostId, Item, Network, NetworkId
 from meshd.state.addresses.layout import QUOTED_MAX_CHARS
 from meshd.state.indexed import IndexedDict
 
-ID_PREFIX_MIN_CHARS = 4  # the shortest accepted prefix of a hex id; also used in ``name~ab12``
+# The fewest hex digits accepted as an id prefix, and shown in a display name like ``name~ab12``.
+ID_PREFIX_MIN_CHARS = 4
 
 
 class NetworkIndex(IndexedDict[NetworkId, Network]):

@@ -21,7 +21,7 @@ class Names:
         self._parents: Counter[tuple[NetworkId, str]] = Counter()
 
     def put(self, id_: EndpointId, before: Endpoint | None, after: Endpoint | None) -> None:
-        """Update the index for an endpoint that was added, changed or removed."""
+        """Update the name and address lookup tables for an endpoint that was added, changed or removed."""
         if before is not None:
             for name in names_of(before):
                 _take(self._named, before.network, name, id_)
@@ -44,7 +44,7 @@ class Names:
         return _ids(self._at.get(network, {}).get(ip))
 
     def is_parent(self, network: NetworkId, name: str) -> bool:
-        """Return whether a name on the network is a subdomain of ``name``, as a.b is of b."""
+        """Return whether any endpoint name on the network is a subdomain of ``name``, as a.b is of b."""
         return (network, name) in self._parents
 
     def _count_parents(self, network: NetworkId, name: str, change: int) -> None:

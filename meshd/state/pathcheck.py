@@ -17,8 +17,9 @@ class Mismatch(msgspec.Struct, frozen=True):
 
     kind: str  # "narrow": a path's MTU is too small. "differ": the hosts' underlay MTUs differ
     hosts: tuple[str, ...]  # host names, this host first
-    carried: int  # the path MTU; for "differ", the smallest underlay MTU
-    needed: int  # the size that the network needs; for "differ", the largest underlay MTU
+    carried: int  # for kind "narrow", the path MTU; for kind "differ", the smallest underlay MTU
+    # For kind "narrow", the packet size that the network needs; for kind "differ", the largest underlay MTU.
+    needed: int
     text: str
 
 

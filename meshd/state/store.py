@@ -52,15 +52,15 @@ class Store:
     """All the records that this host knows, both gossiped and local."""
 
     def __init__(self, secret: bytes) -> None:
-        """Create an empty store. ``secret`` is the cluster's digest key, which is never rotated."""
+        """Create an empty store. ``secret`` is the cluster-wide hash key of the digest, and never changes."""
         self._kinds: defaultdict[int, dict[bytes, Item]] = defaultdict(dict, {kind: {} for kind in Kind})
         self._by_origin: dict[HostId, dict[bytes, None]] = {}
         self._highest: dict[HostId, int] = {}  # the highest endpoint sequence number seen from each host
-        self._ended: dict[bytes, None] = {}  # ids of LOCAL_ENDPOINT tombstones
+        self._ended: dict[bytes, None] = {}  # the ids of the tombstones of endpoints on host-local networks
         self._history: dict[Key, list[Item]] = {}  # replaced records, oldest first
         self.digests = DigestTable(secret)
         self.shut_out: set[HostId] = set()
-        """Hosts that are not admitted. Their endpoint records are void."""
+        """The hosts that are not admitted to the cluster. Their endpoint records are dropped and refused."""
 
     @property
     def digest(self) -> bytes:
@@ -122,9 +122,10 @@ class Store:
         return (mine is None or item.version > mine.version) and not self.void(item)
 
     def merge(self, item: Item) -> list[Change]:
-        """Store a record if it is newer and not void, and return the changes, or [] if it is refused.
+        """Store a record if it is newer than the stored version and not void. Return the resulting changes.
 
-        The record's own Change comes first. Any others are endpoint records that it has made void.
+        The list is empty if the record is refused. Otherwise the record's Change comes first, followed by the
+        removals of any endpoint records that the new record has made void.
         """
         if not self.newer(item):
             return []
@@ -151,7 +152,8 @@ class Store:
 
     def _remember(self, item: Item) -> None:
         replaced = [*self._history.pop(item.key, ()), item]
-        # If the history is full, drop the oldest entry of the most frequent writer, so no host can fill it.
+        # If a record has too many earlier versions, drop the oldest version by the host that wrote the most
+        # of them. So one host cannot push out the versions that other hosts wrote.
         if len(replaced) > HISTORY_DEPTH:
             writers = [each.version.writer for each in replaced]
             del replaced[writers.index(max(writers, key=writers.count))]
@@ -180,7 +182,7 @@ class Store:
         return Change(item.key, restored, item)
 
     def shut(self, origin: HostId) -> list[Change]:
-        """Drop a host's endpoint records, and refuse them for as long as the host is in ``shut_out``."""
+        """Drop a host's endpoint records, and refuse new ones until the host is removed from ``shut_out``."""
         self.shut_out.add(origin)
         return self._sink(origin)
 
@@ -207,7 +209,7 @@ class Store:
         return [Change(item.key, None, item) for item in gone]
 
     def own_sequence(self, me: HostId) -> int:
-        """Return the highest sequence number known from host ``me``. Its next record needs a higher one."""
+        """Return the highest sequence number that host ``me`` is known to have used for endpoints."""
         return max(self._highest.get(me, 0), self.floor(me))
 
     def collect(self, me: HostId) -> list[Item]:

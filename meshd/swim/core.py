@@ -109,7 +109,7 @@ class Swim:
         self.observe(item, now)
 
     def raise_incarnation(self, at_least: int, now: float) -> None:
-        """If a peer knows this host at a higher incarnation (``at_least``), raise this host's above it."""
+        """Raise this host's incarnation above ``at_least``, which a peer has on record, if that is higher."""
         self._woke(now)
         self._answer(self._own.known_at(at_least, now), at_least)
 
@@ -120,7 +120,7 @@ class Swim:
             member.last_seen = now
 
     def receive(self, sender: HostId, message: Message, now: float) -> None:
-        """Process a message from an authenticated ``sender``. Messages not meant for swim are ignored."""
+        """Process a message from an authenticated ``sender``. Non-membership messages are ignored."""
         self.heard(sender, now)
         if sender == self.me or self._own.left:
             return
@@ -148,7 +148,7 @@ class Swim:
                 self._others.restarts(sender, message, now)
 
     def stream_pong(self, target: HostId, nonce: int, now: float) -> None:
-        """Report that the target of a StreamProbe event has answered."""
+        """Report that ``target`` has answered the TCP ping that a StreamProbe event requested."""
         self._woke(now)
         self._prober.stream_pong(target, nonce, now)
 
@@ -200,7 +200,7 @@ class Swim:
         return drain(self._out.flood)
 
     def take_items(self) -> list[Item]:
-        """Drain new MEMBER records, such as this host's changed claim and declarations of failure."""
+        """Drain the new MEMBER records: this host's changed record, and records about other hosts."""
         own = [self._own.item] if self._own.pending else []
         self._own.pending = False
         return own + drain(self._out.items)
@@ -238,7 +238,7 @@ class Swim:
     def _answer(
         self, answer: Answer, incarnation: int, accuser: HostId | None = None, facts: Body = None
     ) -> None:
-        """Emit the events and health changes that result from a claim about this host."""
+        """Emit events and adjust the health score after evaluating another host's claim about this host."""
         if answer is Answer.WILD:
             self._out.events.append(events.WildClaim(self.me, incarnation))
         elif answer is Answer.REFUTED:
@@ -249,7 +249,7 @@ class Swim:
         self._roster.apply(self._own.item)
 
     def _read(self, peer: HostId, digest: bytes, you: View, now: float) -> None:
-        """Process the digest and the peer's view of this host, which every ping and ack carries."""
+        """Process the peer's digest and its view of this host, which every ping and ack carries."""
         self._out.events.append(events.DigestSeen(peer, digest))
         if you.state >= VIEW_ACCUSES:
             self._answer(self._own.accused_at(you.incarnation, now), you.incarnation, peer)

@@ -19,7 +19,7 @@ class MemberAlive(StateChanged, frozen=True):
 
 
 class MemberFailed(StateChanged, frozen=True):
-    """The member has been declared failed. It is still pinged for as long as it is known."""
+    """The member has been declared failed. Failed members are still pinged, to notice their return."""
 
 
 class MemberLeft(StateChanged, frozen=True):
@@ -27,7 +27,7 @@ class MemberLeft(StateChanged, frozen=True):
 
 
 class MemberChanged(msgspec.Struct, frozen=True):
-    """A live member's facts have changed, because it moved or was renamed, upgraded or restarted."""
+    """A live member's details have changed, because it has a new address, name or version, or restarted."""
 
     id: HostId
     facts: MemberFacts
@@ -44,10 +44,10 @@ class MemberSuspect(msgspec.Struct, frozen=True):
 
 
 class MemberDegraded(msgspec.Struct, frozen=True):
-    """The member answers only over a stream, because datagrams are lost in one or both directions."""
+    """The member answers only over TCP, because UDP datagrams are lost in one or both directions."""
 
     id: HostId
-    degraded: bool  # False when datagrams work again
+    degraded: bool  # True when the problem begins, False when UDP works again
 
 
 class MemberRestarting(msgspec.Struct, frozen=True):
@@ -58,10 +58,10 @@ class MemberRestarting(msgspec.Struct, frozen=True):
 
 
 class SelfAccused(msgspec.Struct, frozen=True):
-    """Another host claimed that this one is suspect, failed or left, and this host has refuted it."""
+    """Another host claimed that this host is suspect, failed or left, and this host has refuted the claim."""
 
     incarnation: int
-    accuser: HostId | None  # None if unknown
+    accuser: HostId | None  # the host that made the claim, or None if it is unknown
 
 
 class Cloned(msgspec.Struct, frozen=True):
@@ -69,11 +69,11 @@ class Cloned(msgspec.Struct, frozen=True):
 
     session: SessionId
     facts: MemberFacts
-    yields: bool = False  # the other process was there first, so this one must stop
+    yields: bool = False  # True if the other process had the identity first, so that this daemon must stop
 
 
 class WildClaim(msgspec.Struct, frozen=True):
-    """A claim about ``id`` was ignored because it is impossible, such as one above INCARNATION_MAX."""
+    """A report about the host ``id`` was ignored as invalid, for example for an excessive incarnation."""
 
     id: HostId
     incarnation: int
@@ -87,7 +87,7 @@ class DigestSeen(msgspec.Struct, frozen=True):
 
 
 class StreamProbe(msgspec.Struct, frozen=True):
-    """The caller should send StreamPing(``nonce``) to ``target``, and pass a reply to Swim.stream_pong."""
+    """Asks the caller to ping ``target`` over TCP with ``nonce``, and to pass a reply to Swim.stream_pong."""
 
     target: HostId
     nonce: int

@@ -4,10 +4,12 @@ A score of 0 is healthy. Probe periods, timeouts and the duration of new suspici
 score plus 1.
 """
 
-HEALTH_MAX = 8  # the worst score (S in Lifeguard)
+HEALTH_MAX = 8  # the worst health score (S in the Lifeguard paper)
 
 PROBE_OK = -1
-SELF_REFUTED = 1  # penalty for refuting a suspicion: other hosts could not reach this one in time
+# Health penalty for having to refute a suspicion, which shows that other hosts could not reach this host in
+# time.
+SELF_REFUTED = 1
 NO_HELPERS = 1  # penalty for a failed probe when no other host could be asked to ping the target
 PAUSED = 1
 
@@ -19,7 +21,7 @@ class Health:
 
     @property
     def scale(self) -> int:
-        """The factor for periods and timeouts, 1..HEALTH_MAX + 1."""
+        """The factor (1..HEALTH_MAX + 1) by which poor health stretches probe periods and timeouts."""
         return self.score + 1
 
     def note(self, delta: int) -> None:

@@ -37,7 +37,9 @@ STATE_OF_RANK: Mapping[int, State] = {
 }
 
 VIEW_CODE: Mapping[State, int] = {State.ALIVE: 1, State.SUSPECT: 2, State.FAILED: 3, State.LEFT: 3}
-"""The wire values of ``View.state``. 0 means that the sender does not know the host."""
+"""The value of each member state in a ping or ack (``View.state``). 0 means that the sender does not know the
+receiver.
+"""
 
 VIEW_ACCUSES = 2
 """A ``View.state`` of at least this value says that the receiver is suspect, failed or left."""
@@ -52,9 +54,10 @@ class Member(msgspec.Struct, eq=False):
     version: Version  # the version of the member's newest membership record
     facts: MemberFacts
     suspicion: Suspicion | None = None
-    unanswered_since: float | None = None  # since when it has answered only over TCP; None while UDP works
+    # Since when the member has answered only over TCP; None while UDP works.
+    unanswered_since: float | None = None
     rtt_s: float | None = None  # the smoothed round-trip time of direct acks, if any
-    last_seen: float | None = None  # when its last authenticated datagram arrived; None before the first
+    last_seen: float | None = None  # when the member's last authenticated datagram arrived; None if none has
     restart_incarnation: int = -1
     restart_until: float = 0.0
 
@@ -70,12 +73,12 @@ class Member(msgspec.Struct, eq=False):
 
     @property
     def degraded(self) -> bool:
-        """Whether the member answers only over a stream."""
+        """Whether the member answers only over TCP, and not over UDP."""
         return self.unanswered_since is not None
 
     @property
     def address(self) -> Address:
-        """The address of its gossip socket."""
+        """The address of the member's gossip socket."""
         return Address.unpack(self.facts.address, self.facts.port)
 
     def restarting(self, now: float) -> bool:
@@ -83,16 +86,20 @@ class Member(msgspec.Struct, eq=False):
         return now < self.restart_until and self.incarnation <= self.restart_incarnation
 
     def item(self, rank: Rank) -> Item:
-        """Return the record that claims this member to be ``rank`` at its current incarnation.
+        """Return the MEMBER record that declares this member alive, failed or left (``rank``).
 
-        Every host builds the same record, so several hosts that declare a member failed produce only one.
+        The record has the member's current incarnation. Every host builds the same record, so there is only
+        one even if several hosts declare the member failed.
         """
         version = Version(self.incarnation, rank, self.facts.session)
         return Item(kind=Kind.MEMBER, id=self.id, version=version, body=self.facts)
 
 
 def obeyed(item: Item) -> bool:
-    """Return whether a MEMBER record is valid. Never store an invalid one: its host could not refute it."""
+    """Return whether a MEMBER record is valid.
+
+    Never store an invalid record, because the host that it describes could not refute it.
+    """
     return (
         item.kind == Kind.MEMBER
         and item.version.incarnation <= INCARNATION_MAX
@@ -115,7 +122,10 @@ class Roster:
         self.addresses: dict[HostId, Address] = {}
 
     def apply(self, item: Item) -> tuple[Member, State | None, MemberFacts | None] | None:
-        """Apply a MEMBER record. Returns the member and its previous state and facts, or None if stale."""
+        """Apply a MEMBER record, and return (member, previous state, previous facts).
+
+        Returns None if the record is not newer than the known version.
+        """
         facts, version = item.body, item.version
         if not isinstance(facts, MemberFacts):
             return None
@@ -135,12 +145,12 @@ class Roster:
         return member, before, old_facts
 
     def view(self, host: HostId) -> View:
-        """Return how this host sees ``host``, for a Ping or Ack to it."""
+        """Return the known incarnation and state of ``host``, to send to that host in a ping or ack."""
         member = self.members.get(host)
         return View(0, 0) if member is None else View(member.incarnation, VIEW_CODE[member.state])
 
     def peers(self) -> bool:
-        """Return whether there is a host to probe or retry."""
+        """Return whether any other host is alive, suspect or failed, and so needs to be pinged."""
         return len(self.ring) > 1 or bool(self.failed)
 
     def _derive(self, member: Member, before: State | None) -> None:

@@ -21,7 +21,7 @@ _NEWS: Mapping[State, type[events.MemberAlive | events.MemberFailed | events.Mem
 
 
 class Others:
-    """Updates the other members in the roster, and tracks the suspicions about them."""
+    """Updates the state of the other members, and tracks the suspicions about them."""
 
     def __init__(self, roster: Roster, prober: Prober, health: Health, out: Outbox) -> None:
         self._roster = roster
@@ -75,7 +75,8 @@ class Others:
             self._out.events.append(events.WildClaim(claim.accused, claim.incarnation))
             return
         if held is None or claim.incarnation > held.incarnation:
-            # This host missed the accused's "alive" record at this incarnation. Build it from the suspicion.
+            # This host missed the suspected host's "alive" record at this incarnation. Build that record from
+            # the Suspect message.
             self._out.items.append(premise)
             self.take(premise, now)
             held = self._roster.members[claim.accused]
@@ -85,7 +86,10 @@ class Others:
             self.accuse(held, claim.accuser, self._health.scale, sender, now)
 
     def accuse(self, member: Member, accuser: HostId, scale: int, source: HostId | None, now: float) -> None:
-        """Start or confirm a suspicion, and forward the accusation if it shortens the suspicion."""
+        """Record that ``accuser`` suspects ``member``, and gossip any news of the suspicion.
+
+        An accusation is news if it starts the suspicion or shortens it.
+        """
         suspicion = member.suspicion
         if suspicion is None:
             suspicion = member.suspicion = Suspicion(member.incarnation, now, scale)
@@ -96,7 +100,8 @@ class Others:
         self._suspicions.changed()
         claim = Suspect(member.id, member.incarnation, accuser, member.facts)
         self._out.flood.append((claim, source))
-        # Also notify the accused directly, so that it can refute even if the gossip does not reach it.
+        # Also notify the suspected host directly, so that it can refute the suspicion even if gossip does not
+        # reach it.
         if accuser == self._roster.me:
             self._out.sends.append((member.id, claim))
 
@@ -108,7 +113,7 @@ class Others:
         if message.incarnation < member.incarnation or message.incarnation > INCARNATION_MAX:
             return
         if message.incarnation <= member.restart_incarnation:
-            return  # a duplicate
+            return  # this restart was already announced
         duration_s = min(message.duration_ms / 1000, RESTART_MAX_S)
         member.restart_incarnation, member.restart_until = message.incarnation, now + duration_s
         if member.suspicion is not None:

@@ -17,8 +17,9 @@ from meshd.model import HostId, Item, Kind, MemberFacts, Rank, SessionId, Versio
 # The minimum interval between refutations of a clone (another process with this host's identity). Without it,
 # the two would refute each other at line rate.
 CLONE_REFUTE_S = 1.0
-# After refuting this many claims with a higher incarnation than its own, a host suspects a clone and limits
-# its refutations. Claims from its own earlier run (after a rollback of clock and disk) need only one or two.
+# After refuting this many claims about itself that had a higher incarnation, a host suspects that a clone is
+# running, and rate-limits its refutations. Records left by the host's earlier run (after a rollback of clock
+# and disk) need only one or two refutations.
 CLONE_OUTBIDS = 3
 
 NEWCOMER_S = 60.0
@@ -37,29 +38,33 @@ host's own earlier runs are never that high.
 """
 
 CLONE_QUIET_S = 60.0
-"""A clone that is silent for this long counts as stopped. A running one is heard every second or two."""
+"""A clone (another process with this host's identity) counts as stopped after this much silence. A running
+clone is heard every second or two.
+"""
 
 
 class Answer(enum.Enum):
-    """The outcome of evaluating a claim about this host."""
+    """The outcome of evaluating a claim: another host's report of this host's state and incarnation."""
 
-    STALE = enum.auto()  # ignored: it is older than this host's record, or refutations are rate-limited
-    WILD = enum.auto()  # ignored: its incarnation is too high to refute
-    OUTBID = enum.auto()  # answered with a higher incarnation
-    REFUTED = enum.auto()  # like OUTBID, for a claim that this host is suspect, failed or left
+    # The claim is ignored: it is older than this host's record, or refutations are rate-limited.
+    STALE = enum.auto()
+    WILD = enum.auto()  # the claim is ignored, because its incarnation is too high to refute
+    OUTBID = enum.auto()  # this host has raised its incarnation above the claim's
+    # The claim called this host suspect, failed or left, and this host has raised its incarnation.
+    REFUTED = enum.auto()
     CLONED = enum.auto()  # the first claim from another process with this identity
-    YIELDED = enum.auto()  # the claim is from a running clone that had this identity first
+    YIELDED = enum.auto()  # the claim is from a running process that had this host's identity first
 
 
 class OwnClaim:
-    """This host's claim about itself."""
+    """This host's membership record, whose incarnation rises to refute other reports about this host."""
 
     def __init__(self, me: HostId, facts: MemberFacts, incarnation: int) -> None:
         self._me = me
         self._facts = facts
         self._past: set[SessionId] = set()
         self._cloned = False
-        self._outbids = 0  # how many claims had a higher incarnation than this host's own
+        self._outbids = 0  # how many reports about this host had a higher incarnation than its current one
         self._may_outbid_at = 0.0
         self._newcomer_until = -math.inf
         self._leapt = False
@@ -78,9 +83,9 @@ class OwnClaim:
         return self.item.version.counter == Rank.LEFT
 
     def remember(self, item: Item, now: float) -> None:
-        """Raise the incarnation above the one that an earlier run left on disk.
+        """Raise this host's incarnation above that of ``item``, the MEMBER record from its previous run.
 
-        That run's session is remembered, so that its records are not mistaken for a clone's.
+        That run's session is remembered, so that its records are not mistaken for another process's.
         """
         self._past.add(item.version.writer)
         if isinstance(item.body, MemberFacts):
@@ -105,8 +110,8 @@ class OwnClaim:
             return Answer.OUTBID
         if rank == Rank.ALIVE:
             if session in self._past:
-                # The first record from one of this host's earlier sessions may be a leftover. A second one
-                # means that a clone is running.
+                # A record from an earlier session of this host may be a leftover. A second such record means
+                # that another process is running with this host's identity.
                 self._past.discard(session)
             else:
                 first, self._cloned = now - self.clone_heard_at > CLONE_QUIET_S, True
@@ -118,7 +123,7 @@ class OwnClaim:
         return Answer.CLONED if first else Answer.OUTBID
 
     def accused_at(self, incarnation: int, now: float) -> Answer:
-        """Evaluate a suspicion, or a peer's view that this host is not alive."""
+        """Evaluate a report that this host is suspect, failed or left, and refute the report if necessary."""
         if self.left or incarnation < self.incarnation:
             return Answer.STALE
         if incarnation >= INCARNATION_MAX:
@@ -138,7 +143,7 @@ class OwnClaim:
         self._claim(self.incarnation, Rank.LEFT)
 
     def move(self, facts: MemberFacts, now: float) -> None:
-        """Announce new facts, such as a new address."""
+        """Publish new details of this host, such as a new address, at a higher incarnation."""
         before, self._facts = self._facts, facts
         self._came_from(before, now)
         if not self.left:
@@ -149,7 +154,7 @@ class OwnClaim:
             self._newcomer_until = now + NEWCOMER_S
 
     def renew(self, session: SessionId, now: float) -> None:
-        """Switch to a new session. The old one is treated like an earlier run (see ``remember``)."""
+        """Switch to a new session. The old one is remembered, so as not to mistake it for a clone's."""
         self._past.add(self._facts.session)
         self.move(msgspec.structs.replace(self._facts, session=session), now)
 
@@ -175,4 +180,4 @@ class OwnClaim:
     def _claim(self, incarnation: int, rank: Rank) -> None:
         version = Version(incarnation, rank, self._facts.session)
         self.item = Item(kind=Kind.MEMBER, id=self._me, version=version, body=self._facts)
-        self.pending = True  # ``item`` has changed since the caller last took it
+        self.pending = True  # this host's membership record has changed, and has yet to be broadcast

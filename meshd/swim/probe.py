@@ -28,8 +28,9 @@ INDIRECT_PROBES = 3
 # loss each way, the chance that all pings are lost is 1 in 20,000.
 DEGRADED_PINGS = 5
 DEGRADED_PING_S = 0.1  # interval between the extra pings, so that one full buffer cannot drop them all
-RETRY_FAILED_PER_S = 1.0  # how often the cluster as a whole pings each failed member, indefinitely
-RTT_GAIN = 0.125  # smoothing of a member's round trip time: RFC 6298's alpha
+# How many pings per second each failed member gets from the whole cluster, indefinitely.
+RETRY_FAILED_PER_S = 1.0
+RTT_GAIN = 0.125  # the weight of a new sample in a member's smoothed round-trip time (alpha in RFC 6298)
 
 
 class Round(msgspec.Struct):
@@ -52,7 +53,7 @@ class Round(msgspec.Struct):
 
 
 class Prober:
-    """This host's probe rounds, one at a time, and its retries of failed members."""
+    """Probes one member per period, and occasionally pings failed members to notice their return."""
 
     def __init__(self, roster: Roster, health: Health, clock: PeriodClock, out: Outbox, rng: Rng) -> None:
         self._roster = roster
@@ -81,19 +82,19 @@ class Prober:
         return True
 
     def indirect_ack(self, sender: HostId, nonce: int) -> None:
-        """Process a helper's report that the target answered."""
+        """Process the report of a host that pinged the target on this host's behalf, and got an answer."""
         probe = self._round
         if probe is not None and probe.nonce == nonce and sender in probe.helpers:
             self._succeed(probe)
 
     def nack(self, sender: HostId, nonce: int) -> None:
-        """Process a helper's report that the target did not answer."""
+        """Process the report of a host that pinged the target on this host's behalf, and got no answer."""
         probe = self._round
         if probe is not None and probe.nonce == nonce and sender in probe.helpers:
             probe.nacks.add(sender)
 
     def stream_pong(self, target: HostId, nonce: int, now: float) -> None:
-        """Note that the target answered over a stream.
+        """Note that the probed host answered the ping over TCP.
 
         Whether UDP is blocked is decided at the end of the period, because the ack may only be late, or the
         next ping may get through.
@@ -106,7 +107,7 @@ class Prober:
     # --- time ---------------------------------------------------------------------------------------------
     @property
     def next_round(self) -> float:
-        """When the next round starts; inf if there is no host to probe."""
+        """When the next probe starts; inf if there is no host to probe."""
         return self._clock.starts
 
     def deadline(self) -> float:
@@ -117,7 +118,7 @@ class Prober:
         return min(self._clock.starts, probe.again_at, math.inf if probe.acked else probe.escalate_at)
 
     def tick(self, now: float) -> Round | None:
-        """Run the timers that are due. Returns the round that has just ended without any answer, if any."""
+        """Run the timers that are due. If a probe has just ended without any answer, return that probe."""
         failed: Round | None = None
         probe = self._round
         if probe is not None and not probe.acked and now >= probe.escalate_at:
@@ -146,7 +147,7 @@ class Prober:
             self._clock.start(now)
 
     def cancel(self, now: float) -> None:
-        """Cancel the current round, whose outcome is meaningless because this host was paused."""
+        """Cancel the running probe, whose outcome is meaningless because this host was paused."""
         self._round = self._retry = None
         if self._clock.starts != math.inf:
             self._clock.start(now)
@@ -205,7 +206,11 @@ class Prober:
         return probe
 
     def _retry_failed(self, now: float) -> None:
-        """Ping one failed member, at random. Together, the hosts ping each one at RETRY_FAILED_PER_S."""
+        """In some periods, ping a randomly chosen failed member.
+
+        The probability is set so that a failed member gets RETRY_FAILED_PER_S pings a second from the whole
+        cluster.
+        """
         self._retry = None
         failed, alive = self._roster.failed, max(1, len(self._roster.ring))
         share = RETRY_FAILED_PER_S * PROBE_PERIOD_S * len(failed) / alive

@@ -1,4 +1,4 @@
-"""The helper's side of an indirect probe: ping the target, and relay its ack or send a NACK in time."""
+"""Pings a target on another host's behalf (an indirect probe), and reports an ack or a timeout (NACK)."""
 
 import math
 
@@ -8,37 +8,39 @@ from meshd.config import PROBE_PERIOD_S
 from meshd.messages import Message, Nack
 from meshd.model import HostId
 
-NACK_AFTER_S = 0.2  # how long a helper waits for the target; the NACK must arrive within the probe period
+# How long to wait for the target of an indirect probe before reporting a timeout (NACK); the report must
+# arrive within the requester's probe period.
+NACK_AFTER_S = 0.2
 RELAYS_MAX = 1024  # limit on concurrent indirect probes; enough for 3 per period from each of 300 hosts
 
 
 class Relay(msgspec.Struct):
-    """One PingReq in progress."""
+    """One indirect probe that this host is running at another host's request (PingReq)."""
 
     accuser: HostId
     asked_nonce: int  # the nonce in the requester's PingReq
     target: HostId
     sent: float
-    due: float  # when to send the NACK or, after that, to forget the request
+    due: float  # when to report a timeout (NACK) or, if that is done, when to forget the request
     nacked: bool = False
 
 
 class Relays:
-    """The PingReqs being served, by the nonce of this host's own ping."""
+    """The indirect probes that this host runs for other hosts, keyed by the nonce of its ping."""
 
     def __init__(self) -> None:
         self._by_nonce: dict[int, Relay] = {}
         self._first = math.inf
 
     def add(self, nonce: int, accuser: HostId, asked_nonce: int, target: HostId, now: float) -> None:
-        """Serve a PingReq. The oldest is forgotten when there are RELAYS_MAX."""
+        """Track a new indirect probe. If RELAYS_MAX probes are already tracked, the oldest is forgotten."""
         if len(self._by_nonce) >= RELAYS_MAX:
             del self._by_nonce[next(iter(self._by_nonce))]
         self._by_nonce[nonce] = Relay(accuser, asked_nonce, target, now, now + NACK_AFTER_S)
         self._reckon()
 
     def ack(self, sender: HostId, nonce: int) -> Relay | None:
-        """Process an ack. If it matches a relayed ping, return the PingReq that it completes."""
+        """Return the indirect probe that an ack completes, or None if the ack matches no such probe."""
         relay = self._by_nonce.get(nonce)
         if relay is None or relay.target != sender:
             return None
@@ -47,7 +49,10 @@ class Relays:
         return relay
 
     def tick(self, now: float) -> list[tuple[HostId, Message]]:
-        """Return the NACKs that are due. A late ack is still relayed for one probe period after the NACK."""
+        """Return the timeout reports (NACKs) that are due.
+
+        A late ack is still relayed for one more probe period.
+        """
         if now < self._first:
             return []
         sends: list[tuple[HostId, Message]] = []
@@ -63,7 +68,7 @@ class Relays:
         return sends
 
     def clear(self) -> None:
-        """Forget all PingReqs, because this host was paused and has missed their deadlines."""
+        """Forget all indirect probes, because this host was paused and has missed their deadlines."""
         self._by_nonce.clear()
         self._reckon()
 

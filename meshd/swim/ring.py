@@ -22,7 +22,7 @@ def _hash(purpose: bytes, value: bytes) -> int:
 
 
 def ring_offset(period: int, size: int) -> int:
-    """Return how far ahead on the ring each host probes in ``period``: 1..size-1, for ``size`` >= 2."""
+    """Return the distance (1..size-1) from each host to its probe target in a ring of ``size`` >= 2 hosts."""
     return 1 + _hash(b"meshd offset", period.to_bytes(16, signed=True)) % (size - 1)
 
 
@@ -37,15 +37,15 @@ class ProbeRing:
         return len(self._order)
 
     def ids(self) -> list[HostId]:
-        """Return all hosts on the ring, in order."""
+        """Return the alive and suspect hosts, in probe order."""
         return [host for _, host in self._order]
 
     def add(self, host: HostId) -> None:
-        """Put a host on the ring."""
+        """Add a host to the probe order."""
         insort(self._order, (_hash(b"meshd probe", host), host))
 
     def remove(self, host: HostId) -> None:
-        """Take a host off the ring."""
+        """Remove a host from the probe order."""
         del self._order[bisect_left(self._order, (_hash(b"meshd probe", host), host))]
 
     def target(self, period: int) -> HostId | None:

@@ -13,14 +13,18 @@ from meshd.model import HostId
 # How long a suspicion lasts once enough other hosts confirm it. That leaves the suspect two round trips and a
 # scheduler stall in which to refute it.
 SUSPICION_MIN_S = 2.0
-# How long a suspicion lasts if no other host confirms it. Every host is probed once per period, so 3
-# independent probes have failed by then.
+# How long a suspicion lasts if no other host confirms it. Every host is probed once per period, so by then 3
+# independent probes of a dead host have failed.
 SUSPICION_MAX_S = 4.5
-SUSPICION_CONFIRMATIONS = 2  # k in Lifeguard IV-B: this many confirmations give the minimum time
+# After this many other hosts confirm a suspicion, it lasts only SUSPICION_MIN_S (k in Lifeguard IV-B).
+SUSPICION_CONFIRMATIONS = 2
 
 
 def wanted_confirmations(participants: int) -> int:
-    """Return k, the number of confirmations to wait for. The accuser and the accused cannot confirm."""
+    """Return how many confirmations reduce a suspicion to its minimum duration (k in Lifeguard).
+
+    Of the ``participants``, the first accuser and the suspected host cannot confirm.
+    """
     return max(0, min(SUSPICION_CONFIRMATIONS, participants - 2))
 
 
@@ -39,14 +43,17 @@ class Suspicion(msgspec.Struct, eq=False):
     """The suspicion about one member at one incarnation."""
 
     incarnation: int
-    since: float  # monotonic seconds; moved later when this host is paused
+    since: float  # when the suspicion began, in monotonic seconds; moved later if this host is paused
     # The factor for the timeout: this host's health score + 1 when the suspicion began. It stays fixed,
     # because failed probes of a dead host can worsen the score, which would delay declaring that host failed.
     scale: int
     accusers: set[HostId] = set()
 
     def accuse(self, accuser: HostId, k: int) -> bool:
-        """Add an accuser. Return whether to gossip its accusation: only the first ``k`` + 1 are gossiped."""
+        """Add a host that suspects the member, and return whether to gossip its accusation.
+
+        Only the first accusation and ``k`` confirmations by other hosts are gossiped.
+        """
         if accuser in self.accusers:
             return False
         self.accusers.add(accuser)

@@ -39,7 +39,7 @@ _ROOMY_BYTES = ITEM_MAX_BYTES * 3 // 4
 
 
 class _Answer(msgspec.Struct, frozen=True, array_like=True):
-    """A BlockAnswer without its grants."""
+    """A BlockAnswer (the reply to a request for addresses) without the grants that it carries."""
 
     request: U64
     refusal: Annotated[str, msgspec.Meta(max_length=200)] = ""
@@ -64,7 +64,7 @@ def encode_message(message: Message) -> bytes:
 
 
 def encode_news(items: Sequence[bytes]) -> bytes:
-    """Encode a News message from encoded items. Raises ValueError above MAX_ITEMS_PER_MESSAGE."""
+    """Encode a News message from encoded records. Raises ValueError above MAX_ITEMS_PER_MESSAGE records."""
     if len(items) > MAX_ITEMS_PER_MESSAGE:
         raise ValueError(f"{len(items)} items; at most {MAX_ITEMS_PER_MESSAGE} fit in a message")
     return array([pack(_TAGS[News]), array(items)])
@@ -93,7 +93,7 @@ the padding for an exact probe size is easy to compute.
 
 
 def is_probe(messages: Sequence[Message]) -> bool:
-    """Return whether these messages are an MTU probe, which alone may exceed DATAGRAM_MAX_BYTES."""
+    """Return whether these messages are an MTU probe. Only such a probe may exceed DATAGRAM_MAX_BYTES."""
     return len(messages) == 1 and isinstance(messages[0], MtuProbe)
 
 

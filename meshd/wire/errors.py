@@ -63,7 +63,7 @@ class WireError(PeerError):
 
 
 class UnknownSession(PeerError):
-    """Nothing can be encrypted for a host until a HELLO exchange has established its session."""
+    """Nothing can be encrypted for a host, because no handshake has established that host's session yet."""
 
     code = "unknown-session"
 

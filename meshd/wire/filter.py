@@ -34,10 +34,10 @@ class Instruction(NamedTuple):
 
 
 def program(tag: bytes) -> list[Instruction]:
-    """Build the filter for this session's ``tag`` (``Sealer.tag``).
+    """Build the socket filter for this host's session, which ``tag`` identifies in datagram headers.
 
-    It accepts datagrams of this wire version that have the minimum length and whose destination is ``tag``,
-    or 0 as in a HELLO.
+    The filter accepts a datagram that has this wire version, is long enough, and is addressed to ``tag`` or
+    to 0. The first datagram of a handshake is addressed to 0.
     """
     if len(tag) != TAG_SIZE:
         raise ValueError("a destination tag is 4 bytes")

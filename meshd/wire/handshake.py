@@ -34,7 +34,10 @@ class HandshakeResult(NamedTuple):
 
 
 class Handshake:
-    """One end of the handshake. If ``expect`` is set, an initiator accepts only that host."""
+    """One end of a TCP stream's handshake.
+
+    If ``expect`` is set, the connecting end accepts only that host.
+    """
 
     def __init__(
         self,
@@ -57,14 +60,14 @@ class Handshake:
         self._challenge = entropy(CHALLENGE_BYTES)
 
     def greeting(self) -> bytes:
-        """Make the initiator's greeting."""
+        """Build the first handshake message, which the connecting end sends."""
         return self._seal(self._keyring.primary, Type.STREAM_HELLO, self._expect or ANYBODY, b"")
 
     def read(self, greeting: bytes) -> HandshakeResult:
-        """Verify the other end's greeting of GREETING_BYTES. Raises WireError.
+        """Verify the other end's handshake message, which has GREETING_BYTES bytes. Raises WireError.
 
-        An initiator can trust the result. A responder cannot until the first frame decrypts with the agreed
-        key, because the initiator's greeting may be a replay.
+        The connecting end can trust the result. The accepting end cannot until the first frame decrypts with
+        the agreed key, because the message may be a replay.
         """
         if greeting[0] != VERSION:
             raise WireError("version")
@@ -88,7 +91,8 @@ class Handshake:
             raise WireError("wrong-host")
         ids, sessions = (host, self._host), (session, self._session)
         receive, send = stream_keys(key, ids, sessions, (challenge, self._challenge))
-        # Answer under the initiator's ring key, which may not be this host's primary one.
+        # Encrypt the answer with the ring key that the connecting host used, even if this host normally sends
+        # with another key.
         reply = self._seal(key, Type.STREAM_ANSWER, challenge, host + session)
         return HandshakeResult(host, send, receive, reply)
 

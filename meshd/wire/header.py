@@ -17,7 +17,7 @@ VERSION = 0x51
 TAG_SIZE = 4
 DST_TAG_OFFSET = 4
 NOBODY = bytes(TAG_SIZE)
-"""The destination tag of a datagram, such as a HELLO, whose receiver's session is not known yet."""
+"""The header's destination tag if the receiver's session is not known yet, as at the start of a handshake."""
 
 PREFIX = struct.Struct(">BBH")
 """The header's first three fields: wire version, type and ring key id."""
@@ -46,7 +46,7 @@ class Type(enum.IntEnum):
 
 
 def source_tags(session: SessionId) -> bytes:
-    """Return a session's source tag and session tag, 4 bytes each.
+    """Return the two 4-byte values (source tag, session tag) that identify a session in a datagram header.
 
     Datagrams to that session carry its source tag as their destination tag. So a receiver that cannot decrypt
     a datagram can still address a WHO ("unknown session") reply to the sender.

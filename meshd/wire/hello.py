@@ -28,7 +28,7 @@ HELLO_BODY_BYTES = _ACK.size
 
 
 class Hello(NamedTuple):
-    """A host's announcement of its session and incarnation."""
+    """The first datagram of a handshake, in which a host announces its session and incarnation."""
 
     host: HostId
     session: SessionId
@@ -37,7 +37,7 @@ class Hello(NamedTuple):
 
 
 class HelloAck(NamedTuple):
-    """The answer to a HELLO. ``known`` is the incarnation that the responder has for the requester, or 0."""
+    """The answer in a handshake. ``known`` is the requester's incarnation as the responder knows it, or 0."""
 
     host: HostId
     session: SessionId
@@ -47,24 +47,27 @@ class HelloAck(NamedTuple):
 
 
 def pack_hello(hello: Hello) -> bytes:
-    """Pack a HELLO's body."""
+    """Pack the body of a handshake request (HELLO)."""
     return _HELLO.pack(*hello).ljust(HELLO_BODY_BYTES, b"\0")
 
 
 def unpack_hello(body: bytes) -> Hello:
-    """Read a HELLO's body. Raises WireError if it is shorter than the answer, which would amplify traffic."""
+    """Read the body of a handshake request (HELLO).
+
+    Raises WireError if the request is shorter than its answer, because answering would amplify traffic.
+    """
     if len(body) < HELLO_BODY_BYTES:
         raise WireError("malformed", "HELLO")
     return Hello(*_HELLO.unpack_from(body))
 
 
 def pack_ack(ack: HelloAck) -> bytes:
-    """Pack a HELLO_ACK's body."""
+    """Pack the body of a handshake answer (HELLO_ACK)."""
     return _ACK.pack(*ack)
 
 
 def unpack_ack(body: bytes) -> HelloAck:
-    """Read a HELLO_ACK's body. Raises WireError when it is too short."""
+    """Read the body of a handshake answer (HELLO_ACK). Raises WireError if it is too short."""
     if len(body) < _ACK.size:
         raise WireError("malformed", "HELLO_ACK")
     return HelloAck(*_ACK.unpack_from(body))
@@ -73,7 +76,7 @@ def unpack_ack(body: bytes) -> HelloAck:
 def seal_greeting(
     key: RingKey, kind: Type, destination: bytes, tag: bytes, nonce: bytes, body: bytes, binding: bytes = b""
 ) -> bytes:
-    """Encrypt a greeting from the session with source tag ``tag``.
+    """Encrypt a handshake datagram. ``tag`` identifies the sender's session in the header.
 
     ``binding`` is authenticated but not sent, so the receiver must already know it.
     """
@@ -82,7 +85,7 @@ def seal_greeting(
 
 
 def open_greeting(key: RingKey, sealed: bytes, binding: bytes = b"") -> bytes:
-    """Verify a greeting; return its body. Raises WireError."""
+    """Verify and decrypt a handshake datagram, and return its body. Raises WireError."""
     header = sealed[:HEADER_BYTES]
     try:
         aead = AESGCM(hello_key(key, header[8:12]))
@@ -92,7 +95,7 @@ def open_greeting(key: RingKey, sealed: bytes, binding: bytes = b"") -> bytes:
 
 
 def unpack_who(body: bytes) -> bytes:
-    """Read a WHO's body: the nonce of a datagram. Raises WireError when it is too short."""
+    """Return the nonce that an "unknown session" reply (WHO) quotes. Raises WireError if it is too short."""
     if len(body) < NONCE_BYTES:
         raise WireError("malformed", "WHO")
     return body[:NONCE_BYTES]

@@ -31,14 +31,16 @@ from meshd.wire.rate import TokenBucket
 from meshd.wire.replay import Window
 from meshd.wire.sessions import Sessions
 
-WHO_PER_S = 20.0  # rate limit, across all sources, on WHO replies to datagrams from unknown sessions
-HELLO_PER_S = 500.0  # rate limit, across all sources, on the HELLOs that this host processes
-CHALLENGES_OPEN = 1024  # the most unanswered HELLOs to remember; the oldest are forgotten first
-CHALLENGE_S = 5.0  # time limit for answering a HELLO, so that a delayed answer cannot override newer state
+WHO_PER_S = 20.0  # rate limit, across all sources, on the replies (WHO) to datagrams from unknown sessions
+# Rate limit, across all sources, on the handshake requests (HELLO) that this host processes.
+HELLO_PER_S = 500.0
+CHALLENGES_OPEN = 1024  # the most unanswered handshake requests to remember; the oldest are forgotten first
+# Time limit for the answer to a handshake request, so that a delayed answer cannot override newer state.
+CHALLENGE_S = 5.0
 
 
 class HelloExchange:
-    """Sends and answers greetings for one session of this host, and records peers in ``sessions``."""
+    """Runs the UDP handshakes of this host's session, and records peers' sessions in ``sessions``."""
 
     def __init__(
         self,
@@ -60,15 +62,18 @@ class HelloExchange:
         self._session_tag = source[TAG_SIZE:]
         self._binding = host + session
         self._questions: OrderedDict[bytes, float] = OrderedDict()  # unanswered challenge -> time sent
-        self._unread = Window()  # the datagram counters that WHOs have quoted, to reject a replayed WHO
+        # The counters of the datagrams that "unknown session" replies (WHO) have quoted, to reject a replayed
+        # reply.
+        self._unread = Window()
         self._whos = TokenBucket(WHO_PER_S)
         self._hellos = TokenBucket(HELLO_PER_S)
-        # HELLO_ACKs and WHOs have their own rate limit, so that a flood of HELLOs does not block them.
+        # Replies (HELLO_ACK, WHO) have a separate rate limit, so that a flood of handshake requests does not
+        # block them.
         self._answers = TokenBucket(HELLO_PER_S)
 
     # --- sending ----------------------------------------------------------------------------------------
     def hello(self, key: RingKey, now: float) -> bytes:
-        """Build a HELLO with a new challenge. An answer is accepted for CHALLENGE_S from ``now``."""
+        """Build a handshake request (HELLO) with a new challenge, which can be answered for CHALLENGE_S."""
         challenge = self._entropy(CHALLENGE_BYTES)
         self._questions[challenge] = now
         if len(self._questions) > CHALLENGES_OPEN:
@@ -77,9 +82,9 @@ class HelloExchange:
         return self._seal(Type.HELLO, key, NOBODY, body)
 
     def who(self, key: RingKey, unread: bytes, now: float) -> bytes | None:
-        """Build the WHO that answers a DATA datagram from an unknown session.
+        """Build the reply (WHO) to a datagram from an unknown session, which asks for a handshake.
 
-        Returns None if it would be longer than that datagram, or exceed WHO_PER_S.
+        Returns None if the reply would be longer than the datagram ``unread``, or exceed the rate WHO_PER_S.
         """
         if len(unread) < HEADER_BYTES + NONCE_BYTES + TAG_BYTES or not self._whos.take(now):
             return None
@@ -109,8 +114,8 @@ class HelloExchange:
     def _hello_came(self, key: RingKey, hello: Hello) -> Greeting:
         if hello.session == self._session:
             raise WireError("own-session")
-        # A HELLO with our own id comes from a daemon on a clone of this disk, which checks at start whether
-        # the original is running. Answer, so that it finds out.
+        # A handshake request with this host's id comes from a daemon on a clone of this disk. That daemon
+        # checks at start whether the original is running. Answer, so that it finds out.
         if hello.host == self._host:
             raise WireError("own-id", answer=self._ack(key, hello, 0))
         if hello.host in self._sessions.expelled:
@@ -126,7 +131,7 @@ class HelloExchange:
         return Greeting(hello.host, hello.session, hello.incarnation, self._ack(key, hello, known))
 
     def _ack(self, key: RingKey, hello: Hello, known: int) -> bytes:
-        """Build the answer to a HELLO. ``known`` is the incarnation on record for its sender."""
+        """Build the answer to a handshake request. ``known`` is the requester's recorded incarnation."""
         ack = HelloAck(self._host, self._session, hello.challenge, known, self._incarnation())
         to, binding = source_tags(hello.session)[:TAG_SIZE], hello.host + hello.session
         return self._seal(Type.HELLO_ACK, key, to, pack_ack(ack), binding)

@@ -21,7 +21,7 @@ def public_key(secret: bytes) -> bytes:
 
 
 def pair_key(secret: bytes, others: bytes, ids: tuple[HostId, HostId]) -> bytes:
-    """Return the key that protects one host's requests to another.
+    """Return a key that only two hosts can derive, which encrypts one host's ring key requests to the other.
 
     ``others`` is the other host's public key, and ``ids`` is (requester, responder). Raises ValueError if
     ``others`` is not a valid key.
@@ -44,7 +44,7 @@ def expulsion(cluster: bytes, host: HostId, number: int) -> bytes:
 
 
 def signed(operator: bytes, signature: bytes, text: bytes) -> bool:
-    """Return whether ``operator``, a public key, signed ``text``."""
+    """Return whether ``signature`` is a valid signature of ``text`` under the public key ``operator``."""
     try:
         Ed25519PublicKey.from_public_bytes(operator).verify(signature, text)
     except (InvalidSignature, ValueError):

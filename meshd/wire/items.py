@@ -47,7 +47,7 @@ KIND_MAX = 255  # the journal stores a record's kind in one byte
 
 
 class _Record(msgspec.Struct, frozen=True, array_like=True):
-    """An item without its body, as it is encoded."""
+    """The encoded fields of a record, except its body."""
 
     kind: Annotated[int, msgspec.Meta(ge=1, le=KIND_MAX)]
     id: Id16
@@ -95,7 +95,7 @@ def with_rest(raw: Any, shape: type) -> Any:
 
 
 def item_fields(item: Item) -> list[Any]:
-    """Return an item as plain values."""
+    """Return a record as a list of plain values that msgpack can encode."""
     body: Any = None
     if isinstance(item.body, Opaque):
         body = unpack(item.body.packed)
@@ -123,12 +123,12 @@ def encode_item(item: Item) -> bytes:
 
 
 def decode_item(data: bytes, *, local: bool = False) -> Item:
-    """Decode one record. Raises WireError if it is invalid, or of a host-local kind without ``local``."""
+    """Decode one record. Raises WireError if it is invalid, or is host-local while ``local`` is False."""
     return item_from(unpack(data), local=local)
 
 
 def item_from(raw: Any, *, local: bool) -> Item:
-    """Check one unpacked item. Raises WireError."""
+    """Validate a record's decoded msgpack value, and convert it to an Item. Raises WireError."""
     if type(raw) is not tuple or len(raw) <= _RECORD_FIELDS:
         raise WireError("bad-item")
     record: _Record = convert(raw[:_RECORD_FIELDS], _Record, "bad-item")

@@ -32,18 +32,18 @@ _NO_TAG = bytes(4)
 
 
 class Answer(enum.IntEnum):
-    """The outcome of a key request."""
+    """The outcome of a request for the ring key."""
 
-    GIVEN = 0  # the key is enclosed, and the cluster will start sending with it shortly
-    IN_USE = 1  # the key is enclosed, and the cluster already sends with it
-    USED_UP = 2  # the token was for one host, and another host has used it
+    GIVEN = 0  # the ring key is enclosed, and the cluster will start sending with it shortly
+    IN_USE = 1  # the ring key is enclosed, and the cluster already sends with it
+    USED_UP = 2  # the join token was for a single host, and another host has used it
     EXPIRED = 3
     REVOKED = 4  # the token was revoked. Earlier versions ignore this value and all higher ones
-    OUTDATED = 5  # the token was made under an earlier ring key
+    OUTDATED = 5  # the join token was made before the last rotation of the ring key
     NOT_ADMITTED = 6
     FORGOTTEN = 7
     EXPELLED = 8
-    # The requester was forgotten, but an expelled host may have forged that (node/dismissal.py).
+    # The requester is marked as forgotten, but an expelled host may have forged the mark (node/dismissal.py).
     FORGOTTEN_UNCONFIRMED = 9
 
 
@@ -56,7 +56,11 @@ class Question(NamedTuple):
 
 
 class VersionedKey(NamedTuple):
-    """A ring key with its version. ``expelled`` and ``signature`` prove the version's expulsion count."""
+    """A ring key with its version, which includes the number of expulsions so far.
+
+    ``signature`` proves that number: it is the operator's signature of the latest expulsion, that of the host
+    ``expelled``.
+    """
 
     version: Version
     key: RingKey
@@ -67,7 +71,7 @@ class VersionedKey(NamedTuple):
 def seal_question(
     kind: Type, key_id: int, key: bytes, asker: HostId, question: Question, nonce: bytes
 ) -> bytes:
-    """Build a key request. ``key_id`` is the token's key id, or else 0."""
+    """Build a request for the ring key. ``key_id`` identifies the join token, or is 0 if none is used."""
     text, version, public = question
     body = _QUESTION.pack(text, *version, public).ljust(_ANSWER.size, b"\0")
     return _seal(kind, key_id, key, asker, body, nonce)
@@ -99,7 +103,7 @@ def question_of(datagram: bytes) -> bytes:
 
 
 def open_answer(key: bytes, datagram: bytes) -> tuple[int, VersionedKey]:
-    """Verify an answer. Raises WireError."""
+    """Decrypt the answer to a ring key request. Returns (answer code, enclosed key). Raises WireError."""
     body = _open(key, datagram)
     if len(body) < _ANSWER.size:
         raise WireError("malformed", "KEY_GIVE")

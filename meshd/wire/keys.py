@@ -31,7 +31,7 @@ AROUND = " \t\"'`<>,;."
 
 
 class RingKey(msgspec.Struct, frozen=True):
-    """One shared key."""
+    """A ring key (a secret that all members share) and its id."""
 
     id: int
     secret: bytes
@@ -41,7 +41,7 @@ class RingKey(msgspec.Struct, frozen=True):
 
 
 class Keyring(msgspec.Struct, frozen=True):
-    """The keys that this host accepts. It encrypts with the first one, the primary."""
+    """The ring keys that this host accepts. The host encrypts with the first key, called the primary."""
 
     keys: tuple[RingKey, ...]
 
@@ -59,7 +59,7 @@ class Keyring(msgspec.Struct, frozen=True):
         return next((key for key in self.keys if key.id == key_id), None)
 
     def key_of(self, sealed: bytes) -> RingKey:
-        """Return the key that the header of a datagram or greeting names. Raises WireError."""
+        """Return the ring key whose id is in the header of ``sealed``. Raises WireError if it is unknown."""
         if (key := self.get(int.from_bytes(sealed[2:4], "big"))) is None:
             raise WireError("unknown-key")
         return key
@@ -128,7 +128,7 @@ def data_key(key: RingKey, session: SessionId, sender: HostId) -> bytes:
 
 
 def hello_key(key: RingKey, source_tag: bytes) -> bytes:
-    """Derive the key for one session's HELLOs, HELLO_ACKs and WHOs from the source tag in their header.
+    """Derive the key for one session's handshake datagrams. ``source_tag`` is from their header.
 
     Each session has its own key, because random nonces are safe for only 2**32 uses of a key (NIST SP
     800-38D, 8.3). Outsiders can provoke WHOs, so a key shared by all hosts could reach that limit within
@@ -143,7 +143,7 @@ def stream_keys(
     sessions: tuple[SessionId, SessionId],
     challenges: tuple[bytes, bytes],
 ) -> tuple[bytes, bytes]:
-    """Derive the keys (initiator to responder, responder to initiator).
+    """Derive a TCP stream's two keys: (initiator to responder, responder to initiator).
 
     Each tuple argument is (initiator's, responder's).
     """

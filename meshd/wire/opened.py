@@ -6,7 +6,7 @@ from meshd.model import Address, HostId, SessionId
 
 
 class Data(msgspec.Struct, frozen=True, gc=False):
-    """A payload from ``host``'s current session. ``first`` is set if this datagram verified that session."""
+    """A decrypted payload from ``host``. ``first`` is true if it newly proves that host's session."""
 
     host: HostId
     plaintext: bytes
@@ -14,16 +14,16 @@ class Data(msgspec.Struct, frozen=True, gc=False):
 
 
 class Greeting(msgspec.Struct, frozen=True):
-    """A received HELLO. It may be a replay, so it shows only that this session of ``host`` once existed."""
+    """A received handshake request. It may be a replay, so it proves only that the session once existed."""
 
     host: HostId
     session: SessionId
     incarnation: int
-    reply: bytes  # the HELLO_ACK to send back; no longer than the HELLO
+    reply: bytes  # the handshake answer to send back; no longer than the request
 
 
 class Greeted(msgspec.Struct, frozen=True):
-    """``host`` answered this host's challenge, which proves its session.
+    """A completed handshake: ``host`` answered this host's challenge, which proves that its session is live.
 
     The caller must check that neither incarnation field exceeds the highest allowed value.
     """
@@ -37,7 +37,7 @@ class Greeted(msgspec.Struct, frozen=True):
 
 
 class Who(msgspec.Struct, frozen=True):
-    """The host at ``source`` could not read a datagram because it lacks our session, and needs a HELLO."""
+    """The host at ``source`` does not know this host's session, and asks for a new handshake."""
 
     source: Address
 

@@ -24,10 +24,11 @@ SIGNATURE_BYTES = 64
 
 
 class Author(NamedTuple):
-    """The signer and stamp of a valid proof."""
+    """Who made a record's valid signature, and which rolls that signer knew."""
 
     signer: bytes
-    stamp: bytes  # hash of the rolls that the signer knew, if it vouched for another host; otherwise b""
+    # Hash of the rolls that the signer knew, if it signed on another host's behalf; otherwise b"".
+    stamp: bytes
 
 
 class Signer:
@@ -38,14 +39,14 @@ class Signer:
         self.public = self._key.public_key().public_bytes_raw()
 
     def sign(self, item: Item, stamp: bytes = b"") -> Item:
-        """Return ``item`` with this host's proof in place of any other."""
+        """Return ``item`` signed by this host. Any earlier signature is replaced."""
         return _with_proof(item, self.public + stamp + self._key.sign(_text(item, stamp)))
 
 
 def author(item: Item) -> Author | None:
-    """Verify a record's proof. Return None if it has none, or was changed after it was signed.
+    """Verify a record's signature and return the signer, or None if it is missing or does not match.
 
-    Such changes are normal: an earlier version of meshd keeps the old proof when it updates a record.
+    A mismatch is normal: an earlier version of meshd keeps the old signature when it updates a record.
     """
     proof: bytes = getattr(item.body, "proof", b"")
     signer, stamp = proof[:KEY_BYTES], proof[KEY_BYTES:-SIGNATURE_BYTES]
@@ -55,7 +56,7 @@ def author(item: Item) -> Author | None:
 
 
 def content(item: Item) -> bytes:
-    """Encode a record without its proof, identically in all versions.
+    """Encode a record without its signature, in a form that is the same in all versions of meshd.
 
     Empty fields at the end of the body are omitted. Otherwise a later version, which fills in its new fields
     when it reads the record, would encode it differently. New fields must therefore have empty defaults.

@@ -15,7 +15,7 @@ class Window:
 
     def __init__(self) -> None:
         self._top = -1
-        self._seen = 0  # bit i: counter _top - i has been seen
+        self._seen = 0  # a bitmap: bit i is set if the counter that is i below the highest one has been seen
 
     def fresh(self, counter: int) -> bool:
         """Return whether ``counter`` (>= 0) is unseen and not older than the window."""
@@ -23,11 +23,12 @@ class Window:
         return age < 0 or (age < REPLAY_WINDOW and not self._seen >> age & 1)
 
     def mark(self, counter: int) -> None:
-        """Remember a fresh ``counter``."""
+        """Record ``counter`` as seen. Call only if ``fresh`` has accepted it."""
         step = counter - self._top
         if step <= 0:
             self._seen |= 1 << -step
             return
-        # Start over after a jump beyond the window, so that the sender cannot force a huge shift.
+        # If the counter jumps by more than the window, clear the bitmap instead of shifting it. Otherwise a
+        # sender could force a huge shift.
         self._seen = (self._seen << step & _MASK) | 1 if step < REPLAY_WINDOW else 1
         self._top = counter

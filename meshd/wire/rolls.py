@@ -77,7 +77,7 @@ def roll_id(roll: Roll) -> bytes:
 
 
 def roll_item(roll: Roll, writer: HostId, counter: int = 0) -> Item:
-    """Return the record of a roll. ``counter`` rises when another operator key signs it."""
+    """Return the record of a roll. Pass a higher ``counter`` when the roll is signed again with a new key."""
     return Item(Kind.ROLL, roll_id(roll), Version(0, counter, writer), roll)
 
 

@@ -31,8 +31,10 @@ from meshd.wire.keys import Keyring, data_key
 from meshd.wire.opened import Data, Opened
 from meshd.wire.sessions import Peer, Sessions
 
-MTU_PROBE_MAX_BYTES = 65535  # a datagram with a MtuProbe alone may be as large as the underlay's MTU
-SESSION_PACKETS_MAX = 2**48  # datagrams that a session may seal: 1,300 years at 6,500 a second
+# The size limit for a datagram that holds only an MTU probe, which may fill the underlay's MTU.
+MTU_PROBE_MAX_BYTES = 65535
+# The most datagrams that a session may encrypt: enough for 1,300 years at 6,500 a second.
+SESSION_PACKETS_MAX = 2**48
 KEYS_CACHED = 1024  # cached AES-GCM ciphers (2.5 kB each); enough for all peers heard in one probe period
 
 _DATA = int(Type.DATA)
@@ -72,7 +74,7 @@ class Sealer:
     def keyring(self, keyring: Keyring) -> None:
         """Replace the keyring. This is allowed at any time."""
         self._keyring = keyring
-        self._aeads.clear()  # do not keep ciphers for keys that left the ring
+        self._aeads.clear()  # do not keep cached ciphers for ring keys that were dropped
         self._prefix = PREFIX.pack(VERSION, Type.DATA, keyring.primary.id)
         self._own = AESGCM(data_key(keyring.primary, self.session, self._host))
 
@@ -81,7 +83,8 @@ class Sealer:
         """Switch to a new session. The peers' replay windows are kept."""
         self.session = session
         self._source = source_tags(session)
-        self.tag = self._source[:TAG_SIZE]  # the destination tag of datagrams to this host (filter.py)
+        # Identifies this session as the destination in datagram headers; the socket filter matches on it.
+        self.tag = self._source[:TAG_SIZE]
         self._binding = self._host + session
         self._counter = 0
         self._greeter = HelloExchange(self._host, session, self._sessions, *self._greeting)
@@ -95,7 +98,7 @@ class Sealer:
         return self._sessions.learn(host, session)
 
     def expel(self, host: HostId) -> None:
-        """Permanently stop exchanging datagrams and greetings with ``host``."""
+        """Permanently stop exchanging data and handshakes with ``host``."""
         self._sessions.expelled.add(host)
         self._sessions.forget(host)
 
@@ -110,13 +113,15 @@ class Sealer:
         return None if peer is None else peer.session
 
     def ring_key_of(self, host: HostId) -> int:
-        """Return the id of the ring key of ``host``'s last datagram, or -1."""
+        """Return the id of the ring key that encrypted the last datagram from ``host``, or -1 if unknown."""
         peer = self._sessions.current(host)
         return -1 if peer is None else peer.ring_key
 
     # --- sending ----------------------------------------------------------------------------------------
     def seal(self, to: HostId, plaintext: bytes, *, probe: bool = False) -> bytes:
-        """Encrypt up to PLAINTEXT_MAX_BYTES for ``to``. A ``probe`` may be as large as IP allows.
+        """Encrypt up to PLAINTEXT_MAX_BYTES for the host ``to``.
+
+        An MTU ``probe`` may be as large as IP allows.
 
         Raises UnknownSession, or ValueError if the plaintext is too long.
         """
@@ -134,9 +139,9 @@ class Sealer:
         return header + self._own.encrypt(header[NONCE], plaintext, header + peer.binding)
 
     def hello(self, now: float) -> bytes:
-        """Build a HELLO. It names no receiver; the answer (a Greeted) identifies the host.
+        """Build a handshake request (HELLO). It names no receiver; the answer identifies the responding host.
 
-        Each challenge can be answered once, within CHALLENGE_S, so build a new HELLO for each address.
+        Each request can be answered once, within CHALLENGE_S, so build a new request for each address.
         """
         return self._greeter.hello(self._keyring.primary, now)
 
@@ -173,8 +178,8 @@ class Sealer:
             raise WireError("bad-tag") from None
         peer.window.mark(counter)
         peer.ring_key = int.from_bytes(datagram[2:4], "big")
-        # The datagram is bound to this host's current session, so it cannot be an old replay. If the sender's
-        # session was known only from a HELLO, it now becomes current.
+        # The datagram is bound to this host's current session, so it cannot be an old replay. It therefore
+        # proves the sender's session, if that was known only from a handshake request.
         first = not self._sessions.is_current(peer) and self._sessions.learn(peer.host, peer.session)
         return Data(peer.host, plaintext, first)
 
@@ -190,7 +195,7 @@ class Sealer:
         return self._aeads[pair]
 
     def _stranger(self, datagram: bytes, now: float) -> WireError:
-        """Build the error for a datagram from an unknown session. The error's answer requests a HELLO."""
+        """Build the error for a datagram from an unknown session, with a reply that asks for a handshake."""
         key = self._keyring.key_of(datagram)
         if self._sessions.is_retired(datagram[SOURCE]):
             return WireError("retired-session")

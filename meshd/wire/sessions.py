@@ -13,7 +13,9 @@ from meshd.model import HostId, SessionId
 from meshd.wire.header import TAG_SIZE, source_tags
 from meshd.wire.replay import Window
 
-CANDIDATE_SESSIONS = 1024  # the most unverified sessions (from HELLOs) to keep; the oldest are dropped first
+# The most sessions to keep that were announced in a handshake request but not yet proved; the oldest are
+# dropped first.
+CANDIDATE_SESSIONS = 1024
 # The most replaced sessions to remember, so that their datagrams are rejected: enough for 1,000 hosts
 # restarting 65 times each.
 RETIRED_SESSIONS = 65536
@@ -29,7 +31,8 @@ class Peer:
         self.session = session
         self.source = source_tags(session)  # the header bytes that identify this session's datagrams
         self.destination = self.source[:TAG_SIZE]
-        self.binding = host + session  # authenticated, but not sent, with each datagram to this peer
+        # The peer's id and session, which are authenticated with each datagram to the peer but not sent.
+        self.binding = host + session
         self.window = Window()
         self.ring_key = -1  # the id of the ring key that encrypted this peer's last datagram
 
@@ -39,7 +42,8 @@ class Sessions:
 
     def __init__(self, me: HostId) -> None:
         self._me = me
-        self._by_source: dict[bytes, Peer] = {}  # the accepted sessions, by ``Peer.source``
+        # The accepted sessions, keyed by the header bytes that identify a session.
+        self._by_source: dict[bytes, Peer] = {}
         self._current: dict[HostId, Peer] = {}
         self._candidates: OrderedDict[bytes, Peer] = OrderedDict()
         self._retired: OrderedDict[bytes, None] = OrderedDict()
@@ -63,10 +67,10 @@ class Sessions:
         return source in self._retired
 
     def learn(self, host: HostId, session: SessionId) -> bool:
-        """Make a proved session current, and retire all other sessions of ``host``.
+        """Make a proved ``session`` the current session of ``host``, and reject the host's other sessions.
 
-        Returns whether it is now current. A session that is retired, or that another host has proved, is
-        rejected.
+        Returns whether ``session`` is now current. It is refused if it was replaced earlier, or if another
+        host has proved it.
         """
         source = source_tags(session)
         old = self._current.get(host)
@@ -77,7 +81,8 @@ class Sessions:
             return False
         if known is not None and known.host != host and self.is_current(known):
             return False
-        # A session that is known from a HELLO keeps its replay window, so no datagram is accepted twice.
+        # If a handshake request already announced the session, keep its replay window, so that no datagram is
+        # accepted twice.
         peer = known if known is not None and known.host == host else Peer(host, session)
         self._candidates.pop(source, None)
         self.forget(host)
@@ -85,7 +90,10 @@ class Sessions:
         return True
 
     def consider(self, host: HostId, session: SessionId) -> None:
-        """Accept datagrams from a HELLO's unverified session, unless it is already known or retired."""
+        """Accept datagrams from a session that a handshake request announced, but that is not proved yet.
+
+        Does nothing if the session is already known, or was replaced earlier.
+        """
         source = source_tags(session)
         if source in self._candidates:
             self._candidates.move_to_end(source)

@@ -29,9 +29,9 @@ _PART_BYTES = STREAM_RECORD_BYTES - _FLAG_BYTES
 _SMALLEST = _FLAG_BYTES + TAG_BYTES
 _LARGEST = STREAM_RECORD_BYTES + TAG_BYTES
 
-_MORE: Final = 0  # the blob (an array of messages) continues in the next frame
-_LAST: Final = 1  # the blob ends here
-_END: Final = 2  # nothing follows from this side
+_MORE: Final = 0  # frame flag: the blob (an encoded array of messages) continues in the next frame
+_LAST: Final = 1  # frame flag: the blob (an encoded array of messages) ends in this frame
+_END: Final = 2  # frame flag: the sender closes its direction of the stream
 
 
 class _Direction:
@@ -71,7 +71,7 @@ class Channel:
         self._in = bytearray()
         self._out = bytearray(first)
         self._blob = bytearray()  # the parts of an incomplete message array received so far
-        self._waiting: list[bytes] = []  # frames to be sent once ``established``
+        self._waiting: list[bytes] = []  # frames to send once the handshake is complete
         self._peer: HostId | None = None
         self._sends: _Direction | None = None
         self._receives: _Direction | None = None
@@ -91,7 +91,7 @@ class Channel:
         entropy: Callable[[int], bytes],
         expect: HostId | None,
     ) -> "Channel":
-        """Create the connecting end. ``expect`` is the required peer, or None for any (a seed)."""
+        """Create the connecting end. ``expect`` is the host that must answer, or None to accept any host."""
         handshake = Handshake(host, session, keyring, entropy, initiates=True, expect=expect)
         return cls(handshake, handshake.greeting())
 
@@ -110,12 +110,15 @@ class Channel:
 
     @property
     def peer(self) -> HostId | None:
-        """The host at the other end; None until ``established``."""
+        """The host at the other end; None until the handshake is complete."""
         return self._peer if self.established else None
 
     # --- sending ----------------------------------------------------------------------------------------
     def send(self, plaintext: bytes) -> None:
-        """Queue one blob, to be sent once ``established``. Raises ValueError above STREAM_BLOB_MAX_BYTES."""
+        """Queue an encoded array of messages, to be sent once the handshake is complete.
+
+        Raises ValueError above STREAM_BLOB_MAX_BYTES.
+        """
         if self._finished:
             raise ValueError("the stream is finished: nothing can be sent after it")
         if len(plaintext) > STREAM_BLOB_MAX_BYTES:
@@ -149,7 +152,10 @@ class Channel:
 
     # --- receiving --------------------------------------------------------------------------------------
     def receive(self, data: bytes) -> list[bytes]:
-        """Process received bytes and return the complete blobs. After a WireError, the stream is unusable."""
+        """Process received bytes, and return the encoded message arrays that are now complete.
+
+        After a WireError, the stream is unusable.
+        """
         if self._broken:
             raise WireError("broken")
         try:
@@ -165,7 +171,7 @@ class Channel:
             raise
 
     def _read_greeting(self) -> None:
-        # The other end must wait for our reply before it sends anything after its greeting.
+        # The other end must not send anything after its handshake message until this end has replied.
         if len(self._in) > GREETING_BYTES:
             raise WireError("early-data")
         if len(self._in) < GREETING_BYTES:
@@ -205,7 +211,7 @@ class Channel:
         return blobs
 
     def _take(self, flag: int, part: bytes) -> bytes | None:
-        """Process one decrypted frame, and return the blob that it completes, if any."""
+        """Process one decrypted frame. If it completes an encoded message array, return that array."""
         if self.closed_cleanly:
             raise WireError("record-order", "a record follows the end")
         if flag == _END and not part and not self._blob:

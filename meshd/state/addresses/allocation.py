@@ -65,14 +65,16 @@ class FreeSpace(msgspec.Struct, frozen=True):
 
     owner: HostId
     free: int
-    givable: int  # the free indices that it may still grant: those with under GRANT_DEPTH_MAX transfers
+    # How many of the free indices the owner may still grant: those transferred fewer than GRANT_DEPTH_MAX
+    # times.
+    givable: int
 
 
 class BlockView(msgspec.Struct, frozen=True):
     """One address block in the output of ``network inspect``."""
 
     block: str  # an aligned block in CIDR notation
-    # None if the block was granted twice and is therefore quarantined.
+    # The host that owns the block. None if the block was granted twice, so that no host may use it.
     owner: HostId | None
     free: int
 
@@ -198,7 +200,11 @@ def _unowned(
 
 
 def _never_used(space: IndexSpace, owned: list[Block], use: NetworkUse) -> int | None:
-    """Find a never used index. Blocks with the most transfers come first, as others are easier to pass on."""
+    """Return an index in ``owned`` that no endpoint has ever used, or None.
+
+    Blocks that were transferred most often are used up first, because a block can be transferred only a
+    limited number of times.
+    """
     for block in sorted(owned, key=lambda block: (-block.depth, block.start)):
         for index in range(*space.auto_part(block.start, block.end)):
             if index not in use.holders and index not in use.released and _choosable(space, index):
@@ -262,7 +268,7 @@ def holdings(space: IndexSpace, book: GrantBook, usage: Usage) -> list[FreeSpace
 
 
 def _free(space: IndexSpace, used: Sequence[int], start: int, end: int) -> int:
-    """Count usable indices of a range that no endpoint has."""
+    """Count the indices in ``[start, end)`` that can be allocated and are not in ``used``."""
     # The difference can be negative: ``usable`` omits addresses ending in .0, but ``used`` may list them.
     return max(0, space.usable(start, end) - count(used, start, end))
 
@@ -284,7 +290,7 @@ def low_water(space: IndexSpace, book: GrantBook, usage: Usage, me: HostId, now:
 
 
 def blocks_view(space: IndexSpace, book: GrantBook, usage: Usage) -> list[BlockView]:
-    """List a space's blocks as CIDR prefixes in ascending order, each with its owner and free count.
+    """List the address blocks in ``space`` as CIDR prefixes, ascending, with their owners and free counts.
 
     The list omits the indices of services, and those whose IPv4 and IPv6 addresses are owned separately
     (state/addresses/singles.py).

@@ -18,12 +18,12 @@ from meshd.state.addresses.layout import IndexSpace
 from meshd.state.addresses.spans import gaps, highest_aligned, power_below
 from meshd.state.addresses.successors import chosen
 
-DEAL_SHARE = 0.5  # the share of a new network's pool that is granted to the other live hosts
-BLOCK_MAX_FIRST = 64  # the first requested block has min(64, pool / (8 * live hosts)) indices
+DEAL_SHARE = 0.5  # the share of a new network's addresses that its creator grants to the other live hosts
+BLOCK_MAX_FIRST = 64  # the most indices in the first block that a host requests; see ``block_size``
 
 
 def genesis(network_id: NetworkId, size: int, creator: HostId, live_hosts: Sequence[HostId]) -> Item:
-    """Create a network's first grant, which gives ``[0, size)`` to its creator.
+    """Create a network's first grant, which gives the indices ``[0, size)`` to the network's creator.
 
     Up to two other live hosts are named as successors.
     """
@@ -103,7 +103,8 @@ def transfer(
         start, end = grant.start, grant.start + grant.size
         usable = grant.size > 1 and space.usable(*space.auto_part(start, end))
         if usable and not any(start <= index < end for index in busy):
-            return [grant_item(grant)]  # ``to`` uses none of it, so it probably never got this grant
+            # The requester uses no address of this earlier grant, so it probably never received the grant.
+            return [grant_item(grant)]
     barriers = sorted({*busy, *space.reserved})
     free: list[tuple[Block, int, int]] = []
     waiting: list[Block] = []
@@ -196,7 +197,7 @@ def _exactly(
 
 
 def _repeatable(book: GrantBook, space: IndexSpace, me: HostId, to: HostId) -> Iterator[Grant]:
-    """Yield this host's earlier grants to ``to``, if ``to`` still owns all of their space."""
+    """Yield this host's earlier grants to the host ``to`` whose blocks that host still owns in full."""
     whole = {(block.grant, block.size) for block in book.owned(space.network, to)}
     for key, grant in book.held_by(space.network, to):
         if grant.donor == me and grant.parent != NO_PARENT and (key, grant.size) in whole:

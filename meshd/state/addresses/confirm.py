@@ -20,9 +20,10 @@ from meshd.swim.members import Member
 
 
 def excused(members: Collection[Member], gone: Collection[HostId]) -> set[HostId]:
-    """Return the hosts whose confirmation is not needed.
+    """Return the hosts that need not confirm grants.
 
-    That is every host, unless a member runs an earlier version. Then it is only the hosts in ``gone``.
+    If all members run a version that needs no confirmations, all hosts are returned. Otherwise only the hosts
+    in ``gone``, which have left the cluster permanently, are returned.
     """
     if capabilities.lacking("grants", members, gone):
         return {*gone}
@@ -45,7 +46,7 @@ class Unconfirmed(Unavailable):
 
 
 class Confirming:
-    """This host's grants that are not confirmed yet, and who has confirmed them so far."""
+    """Tracks this host's unconfirmed grants, and which hosts have confirmed each grant so far."""
 
     def __init__(self, me: HostId, book: GrantBook) -> None:
         self._me = me
@@ -57,14 +58,17 @@ class Confirming:
         return len(self._heard)
 
     def watch(self, key: GrantId) -> None:
-        """Start tracking a grant, if this host owns it and it is not confirmed."""
+        """Start collecting confirmations of a grant, if it is unconfirmed and this host is its recipient."""
         grant = self._book.grant(key)
         mine = grant is not None and grant.owner == self._me and grant.parent != NO_PARENT
         if mine and key not in self._book.confirmed:
             self._heard.setdefault(key, set())
 
     def follow(self, key: GrantId) -> None:
-        """Start tracking an unconfirmed grant that no host owns, because it splits an index (singles.py)."""
+        """Start collecting confirmations of an unconfirmed grant, even if this host is not its recipient.
+
+        This serves grants that separate an index's IPv4 and IPv6 addresses (singles.py), and go to no host.
+        """
         if self._book.grant(key) is not None and not self._book.valid(key):
             self._heard.setdefault(key, set())
 
@@ -79,7 +83,7 @@ class Confirming:
         return {*self._book.confirmers(key)} - self._heard.get(key, set()) - {*excused, self._me}
 
     def take_confirmed(self, excused: Collection[HostId]) -> list[GrantId]:
-        """Mark each grant as confirmed once all its confirmers have answered, and return those grants."""
+        """Mark the grants that all their confirmers have acknowledged as confirmed, and return them."""
         done = [key for key in self._heard if self._book.held(key) and not self.missing(key, excused)]
         for key in done:
             del self._heard[key]

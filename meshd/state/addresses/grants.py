@@ -30,7 +30,7 @@ QUARANTINE: GrantId = b""
 
 
 class Block(msgspec.Struct, frozen=True):
-    """The indices ``[start, start + size)``, which a grant's owner has not granted onwards."""
+    """A range of indices ``[start, start + size)`` that a host received by a grant and has not passed on."""
 
     start: int
     size: int
@@ -49,8 +49,8 @@ class Quarantine(msgspec.Struct, frozen=True):
     start: int
     size: int
     donor: HostId
-    grants: tuple[GrantId, GrantId]  # lower id first
-    holders: tuple[HostId, HostId]  # the owners of the two grants
+    grants: tuple[GrantId, GrantId]  # the ids of the two conflicting grants, lower id first
+    holders: tuple[HostId, HostId]  # the hosts that received the two conflicting grants
 
 
 def grant_id(grant: Grant) -> GrantId:
@@ -92,13 +92,14 @@ class _AddressSpace:
     def __init__(self) -> None:
         self.spans = SpanMap(NO_PARENT)
         self.by_owner: dict[HostId, list[GrantId]] = {}
-        # Grant -> its block's owners so far, creator first.
+        # Maps each grant to the hosts that have owned its block so far, starting with the network's creator.
         self.chain: dict[GrantId, tuple[HostId, ...]] = {}
         self.namings: list[GrantId] = []  # grants that appoint successors, in order
         self.successors: tuple[HostId, ...] = ()  # the hosts appointed to inherit a forgotten host's blocks
         self.contradicted = False
         self.owned: dict[HostId, list[Block]] = {}  # cached results of GrantBook.owned
-        # The network's first grant and the grants that add subnets, each with its position in that sequence.
+        # Maps the network's first grant to 0, and the grants that add subnets to 1, 2, ... in the order of
+        # adding.
         self.roots: dict[GrantId, int] = {}
 
     def hold(self, key: GrantId, grant: Grant) -> None:
@@ -123,7 +124,7 @@ class _AddressSpace:
             self._move(grant, Block(grant.start, grant.size, key, len(self.chain[key]) - 1))
 
     def _move(self, grant: Grant, moved: Block) -> None:
-        """Update the cached block lists of a grant's donor and new owner. Rebuilding them would be slow."""
+        """Move a block from the granting host's cached block list to the recipient's. A rebuild is slow."""
         if grant.donor in self.owned:
             self.owned[grant.donor] = [
                 Block(start, end - start, old.grant, old.depth)
@@ -145,17 +146,18 @@ class _AddressSpace:
 
 
 def _lengthened(chain: tuple[HostId, ...], owner: HostId) -> tuple[HostId, ...]:
-    """Append ``owner`` to a block's owners. If it is already listed, drop the later owners instead."""
+    """Return a block's list of owners with ``owner`` appended or, if already listed, cut after ``owner``."""
     return (*chain[: chain.index(owner)], owner) if owner in chain else (*chain, owner)
 
 
 class GrantBook:
-    """All known grants, and the resulting ownership. ``add`` is O(log n) in the network's grants."""
+    """All known grants, and the index ownership that follows from them. ``add`` takes O(log n) time."""
 
     def __init__(self) -> None:
         self._grants: dict[GrantId, Grant] = {}
         self._children: dict[GrantId, list[GrantId]] = {}
-        # The grants in force. A grant that is neither here nor in ``invalid`` waits for its parent.
+        # The valid grants whose ancestors are all known. A grant that is neither here nor in ``invalid`` is
+        # waiting for its parent grant to arrive.
         self._held: set[GrantId] = set()
         self._grounds: dict[NetworkId, _AddressSpace] = {}
         self._nothing = _AddressSpace()  # stands in for a network without grants; never modified
@@ -164,7 +166,9 @@ class GrantBook:
         self.confirmed: set[GrantId] = set()
         """This host's grants that all confirmers have stored (state/addresses/confirm.py)."""
         self.provisional: set[GrantId] = set()
-        """Grants inherited from a forgotten host. They are used last, in case that removal is undone."""
+        """The grants by which this host inherited blocks from a forgotten host. These blocks are used last,
+        in case the removal of that host is undone.
+        """
 
     def __len__(self) -> int:
         return len(self._grants)
@@ -267,7 +271,7 @@ class GrantBook:
         return key in self._held
 
     def sound(self, key: GrantId) -> bool:
-        """Return whether a grant is in force and none of its space is quarantined."""
+        """Return whether a grant and its ancestors are valid, and none of its indices was granted twice."""
         if not self.held(key):
             return False
         grant = self._grants[key]
@@ -275,7 +279,10 @@ class GrantBook:
         return all(of != QUARANTINE for _, _, of in spans.within(grant.start, grant.start + grant.size))
 
     def chain(self, key: GrantId) -> tuple[HostId, ...]:
-        """Return the successive owners of a grant's block, creator first, or () if it is not in force."""
+        """Return the successive owners of a grant's block, starting with the network's creator.
+
+        Returns () if the grant is invalid, or if a grant that it derives from has not arrived.
+        """
         return self._grounds[self._grants[key].network].chain[key] if self.held(key) else ()
 
     def confirmers(self, key: GrantId) -> frozenset[HostId]:
@@ -299,11 +306,11 @@ class GrantBook:
         return list(self._ground(network).namings)
 
     def sound_ones(self, network: NetworkId) -> list[GrantId]:
-        """Return a network's grants that are in force and have no quarantined indices."""
+        """Return a network's grants that are in force and contain no index that was granted twice."""
         return [key for key in self._ground(network).chain if self.sound(key)]
 
     def confirm(self, key: GrantId) -> None:
-        """Record that all confirmers have one of this host's grants, so that its space may be used."""
+        """Record that all confirmers have stored a grant to this host, so that its block may be used."""
         self.confirmed.add(key)
 
     def valid(self, key: GrantId) -> bool:
@@ -333,9 +340,9 @@ class GrantBook:
         return [(key, self._grants[key]) for key in sorted(roots, key=lambda key: (roots[key], key))]
 
     def blocks(self, network: NetworkId) -> Iterator[tuple[HostId | None, Block]]:
-        """Yield all blocks in ascending order, each with its owner.
+        """Yield (owner, block) for all of a network's blocks, in ascending order.
 
-        A quarantined block has the owner None, the grant b"" and the depth 0.
+        A block that was granted twice (quarantined) has the owner None, the grant b"" and the depth 0.
         """
         ground = self._ground(network)
         for start, end, key in ground.spans.within(0, SPACE_END):
@@ -369,7 +376,7 @@ class GrantBook:
         return self._grants[key].owner, Block(index, 1, key, len(ground.chain[key]) - 1)
 
     def owner_of(self, network: NetworkId, index: int) -> HostId | None:
-        """Return the host that may allocate an index; None if unknown, outside the pool or quarantined."""
+        """Return the host that owns an index, or None if no known grant covers it or it was granted twice."""
         found = self.block_of(network, index)
         return found[0] if found else None
 

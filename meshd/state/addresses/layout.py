@@ -34,7 +34,9 @@ NETWORKS_KEPT = 4096
 _built: dict[bytes, tuple[Network, "Layout"]] = {}
 
 BARE = {4: 1 << 8, 6: 1 << 16}
-"""The distance between addresses that end in .0 (IPv4) or :0 (IPv6), which are allocated only on request."""
+"""By IP version, the distance between two addresses that end in .0 (IPv4) or :0 (IPv6). An endpoint gets such
+an address only by requesting it.
+"""
 
 RANGE_FIRST = "range-first"
 """An option that the daemon sets itself, to align the IPv4 and IPv6 ``--ip-range``.
@@ -46,7 +48,7 @@ know the option and refuse such networks.
 
 OWN_ADDRESS, BROADCAST = "the subnet's own address", "the broadcast address"
 EXCLUDED = "excluded"
-"""Reasons why an address is never allocated. EXCLUDED refers to ``--exclude``."""
+"""Texts that say why an address is never allocated. EXCLUDED is for addresses given to ``--exclude``."""
 
 
 class NoRange(BadRequest):
@@ -89,11 +91,12 @@ class IndexSpace(msgspec.Struct, frozen=True):
 
     network: bytes
     name: str
-    subnets: tuple[PlacedSubnet, ...]  # at most one per family, IPv4 first; each covers the whole space
+    # The subnets that these indices stand for: at most one per IP family, IPv4 first.
+    subnets: tuple[PlacedSubnet, ...]
     start: int
     size: int
     reserved: tuple[int, ...]  # the indices that are never allocated, sorted
-    reasons: tuple[str, ...]  # why each is reserved, in the same order
+    reasons: tuple[str, ...]  # why each index in ``reserved`` is never allocated, in the same order
     # The indices [start, end) that are allocated automatically (``--ip-range``). The range is either empty
     # or, like the whole space, an aligned block whose size is a power of two.
     auto: tuple[int, int]
@@ -146,12 +149,12 @@ class IndexSpace(msgspec.Struct, frozen=True):
         return end - start - len(kept) - alike + sum(map(self.looks_like_network, kept))
 
     def part(self, start: int, end: int) -> tuple[int, int]:
-        """Clip ``[start, end)`` to the space. The ends are equal if there is no overlap."""
+        """Clip ``[start, end)`` to this object's indices. The result may be an empty range."""
         low = max(start, self.start)
         return low, max(low, min(end, self.end))
 
     def auto_part(self, start: int, end: int) -> tuple[int, int]:
-        """Clip ``[start, end)`` to the range ``auto``. The ends are equal if there is no overlap."""
+        """Clip ``[start, end)`` to the automatically allocated indices. The result may be an empty range."""
         low = max(start, self.auto[0])
         return low, max(low, min(end, self.auto[1]))
 
@@ -162,7 +165,8 @@ class Layout(msgspec.Struct, frozen=True):
     network: bytes
     name: str
     subnets: tuple[PlacedSubnet, ...]
-    spaces: tuple[IndexSpace, ...]  # in the order in which addresses are allocated
+    # The network's ranges of indices, in the order in which addresses are allocated from them.
+    spaces: tuple[IndexSpace, ...]
     kept: dict[Ip, str]  # addresses that are never allocated, with the reason
     # Maps an address size (4 or 16 bytes) to the prefix length, if all subnets of that family share one.
     lengths: dict[int, int]
@@ -274,12 +278,15 @@ class Layout(msgspec.Struct, frozen=True):
         return indices.pop() if len(indices) == 1 else None
 
     def ips(self, index: int) -> tuple[bytes, ...]:
-        """Return the packed addresses of an index, IPv4 first. Empty if it is in no space."""
+        """Return the packed addresses of an index, IPv4 first, or () if the network has no such index."""
         space = self.space_at(index)
         return space.ips(index) if space is not None else ()
 
     def length_of(self, ip: bytes) -> int:
-        """Return the prefix length of the subnet that contains a packed address, else 32 or 128."""
+        """Return the prefix length of the subnet that contains the packed address ``ip``.
+
+        For an address outside all subnets, the result may be 32 or 128.
+        """
         if len(ip) in self.lengths:
             return self.lengths[len(ip)]
         address = ipaddress.ip_address(ip)
@@ -360,7 +367,7 @@ def _spaces(network: Network, subnets: Sequence[PlacedSubnet]) -> list[tuple[Pla
 
 
 def _turned(network: Network, spaces: Sequence[tuple[PlacedSubnet, ...]]) -> dict[PlacedSubnet, PlacedSubnet]:
-    """Renumber IPv6 subnets so that each ``--ip-range`` starts at the same index as the IPv4 range."""
+    """Map IPv6 subnets to renumbered copies, whose ``--ip-range`` starts at the IPv4 range's first index."""
     four = [text for text in network.ip_range if ":" not in text]
     turned: dict[PlacedSubnet, PlacedSubnet] = {}
     for text in network.ip_range:

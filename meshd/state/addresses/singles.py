@@ -32,7 +32,8 @@ class Allotted(msgspec.Struct, frozen=True):
 
     index: int
     ips: tuple[bytes, ...]
-    apart: tuple[int, ...] = ()  # the index of each address in ``ips``; empty if all of them have ``index``
+    # The index of each address in ``ips``, if the addresses were allocated separately; otherwise empty.
+    apart: tuple[int, ...] = ()
 
 
 class SingleSpace(IndexSpace, frozen=True):
@@ -56,7 +57,7 @@ def singles_of(network: NetworkId) -> NetworkId:
 
 
 def place_of(ip: bytes) -> int:
-    """Return the number under which an unpaired address is granted, in place of an index.
+    """Return the number that stands for ``ip`` in grants when it is allocated singly, not by its index.
 
     It is a hash, because a /64 has more addresses than there are indices. If two addresses collide, only one
     of them can be used at a time.
@@ -65,7 +66,10 @@ def place_of(ip: bytes) -> int:
 
 
 def space_of(network: NetworkId, name: str, place: int, told: str) -> SingleSpace:
-    """Return the IndexSpace through which one unpaired address is allocated."""
+    """Return a one-element IndexSpace for an address that is allocated singly, not by its index.
+
+    ``place`` is the address's number from ``place_of``, and ``told`` is its text for messages.
+    """
     return SingleSpace(singles_of(network), name, (), place, 1, (), (), (place, place + 1), told)
 
 
@@ -79,7 +83,10 @@ def number(layout: Layout, ip: str | bytes) -> int:
 
 
 def places(endpoint: Endpoint) -> tuple[tuple[NetworkId, int], ...]:
-    """Return the (network, index) pairs that an endpoint occupies, including its unpaired addresses."""
+    """Return the (network id, index) pairs that an endpoint occupies.
+
+    An address that was allocated singly also occupies a number in the pseudo network ``singles_of``.
+    """
     network = endpoint.network
     if not endpoint.apart:
         return ((network, endpoint.index),)
@@ -100,12 +107,15 @@ def known_by(endpoint: Endpoint | Allotted) -> int:
 
 
 def filed(network: NetworkId, known: int) -> tuple[NetworkId, int]:
-    """Return the (network id, index) under which Usage tracks the number in an endpoint's tombstone."""
+    """Return the (network id, index) under which Usage tracks a deleted endpoint's address.
+
+    ``known`` is the number in the endpoint's tombstone: an index, or an address hash from BEYOND up.
+    """
     return (network, known) if known < BEYOND else (singles_of(network), known - BEYOND)
 
 
 def root(book: GrantBook, network: NetworkId) -> Item | None:
-    """Create the grant that gives all unpaired addresses to the network's creator.
+    """Create the grant that makes a network's creator the first owner of all singly allocated addresses.
 
     It is derived from the network's first grant, so all hosts compute the same one. Returns None if the first
     grant is unknown.

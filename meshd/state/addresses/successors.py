@@ -60,7 +60,9 @@ def naming(
 
 
 def line(book: GrantBook, key: bytes) -> Iterator[HostId]:
-    """Yield the possible heirs of a grant's space: earlier owners, nearest first, and then the successors.
+    """Yield the hosts that may inherit the block of the grant ``key``, in order of precedence.
+
+    The block's earlier owners come first, starting with the most recent, and then the network's successors.
 
     A host may appear more than once.
     """
@@ -76,9 +78,9 @@ def line(book: GrantBook, key: bytes) -> Iterator[HostId]:
 def transfers(
     book: GrantBook, networks: Iterable[NetworkId], giver: HostId, to: Callable[[bytes], HostId | None]
 ) -> list[Item]:
-    """Create the grants that transfer all of ``giver``'s space in ``networks``.
+    """Create the grants that transfer all of the host ``giver``'s address blocks in ``networks``.
 
-    ``to`` returns the recipient for a grant id, or None to leave that space where it is.
+    ``to`` takes the id of a block's grant and returns the recipient, or None if ``giver`` keeps the block.
     """
     made: list[Grant] = []
     for network in networks:
@@ -90,7 +92,7 @@ def transfers(
 
 
 def successor_of_forgotten(book: GrantBook, key: bytes, forgotten: Collection[HostId]) -> HostId | None:
-    """Return the heir of a forgotten host's grant, or None if all possible heirs are forgotten too."""
+    """Return the host that inherits the block of grant ``key``, or None if all candidates are forgotten."""
     return next((host for host in line(book, key) if host not in forgotten), None)
 
 

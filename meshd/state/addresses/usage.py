@@ -11,8 +11,8 @@ from meshd.config import COOLDOWN_S
 from meshd.model import Endpoint, EndpointId, Item, Kind, NetworkId, Released
 from meshd.state.addresses.singles import filed, places
 
-# With more new indices than this, the list of used indices is re-sorted instead of inserting each one. Among
-# 100,000 indices, an insert takes 10 us and a sort 2 ms.
+# Up to this many newly used indices are inserted into the sorted list one by one. With more, the whole list
+# is sorted again. Among 100,000 indices, an insert takes 10 us and a sort 2 ms.
 INSERTS_SINGLE_MAX = 64
 
 _KINDS = (Kind.ENDPOINT, Kind.LOCAL_ENDPOINT)
@@ -22,14 +22,15 @@ class NetworkUse:
     """The usage of one network's indices."""
 
     def __init__(self) -> None:
-        # Index -> its live endpoints; more than one is a conflict.
+        # Maps each index to the live endpoints that use it. Several endpoints can mean an address conflict.
         self.holders: dict[int, tuple[EndpointId, ...]] = {}
         self.released: dict[int, float] = {}
-        """Index -> when it was last released (it may be in use again). Absent if no release is known."""
+        """Maps an index to the time of its last known release. The index may be in use again since."""
         self.former: dict[int, tuple[EndpointId, ...]] = {}
         """Index -> the deleted endpoints that had it, according to their tombstones."""
         self._used: list[int] = []
-        # Newly used indices, merged into ``_used`` on demand: inserting 100,000 one by one is quadratic.
+        # Newly used indices, which are merged into the sorted list only when that list is read. Inserting
+        # 100,000 indices one by one would take quadratic time.
         self._new: list[int] = []
 
     @property
@@ -112,7 +113,7 @@ class Usage:
                 use.released[index] = now
 
     def forget(self, endpoint: EndpointId, now: float) -> None:
-        """Release an endpoint whose record or tombstone the store has dropped."""
+        """Free the indices of an endpoint whose record or tombstone the store has dropped."""
         self._forget_former(endpoint)
         self._move(endpoint, (), now)
 
@@ -139,7 +140,7 @@ class Usage:
             self._move(endpoint, (*has, (network, index)), 0.0)
 
     def hand(self, giver: EndpointId, taker: EndpointId) -> None:
-        """Transfer all of ``giver``'s reservations to ``taker``."""
+        """Transfer all reserved indices from the endpoint ``giver`` to the endpoint ``taker``."""
         places = self._where.get(giver, ())
         self.unreserve(giver)
         for network, index in places:

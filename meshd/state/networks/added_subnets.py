@@ -106,7 +106,8 @@ def space_size(opens: Sequence[Subnet]) -> int:
 def fault(grant: Grant, parent: Grant, *, of_root: bool) -> str:
     """Return why a grant that adds subnets is invalid, or "" if it is valid.
 
-    ``of_root`` is true if ``parent`` is the network's first grant, or a grant that added a subnet.
+    ``parent`` is the grant that it derives from. ``of_root`` is true if ``parent`` is the network's first
+    grant, or itself added a subnet.
     """
     if not of_root or grant.donor != grant.owner or grant.owner != parent.owner:
         return "it adds a subnet but does not come from the network's creator"

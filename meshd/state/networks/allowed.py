@@ -13,7 +13,7 @@ from meshd.errors import BadRequest
 
 OPTION = "allow"
 DRIVERS = ("overlay", "bridge")
-"""The drivers that support the option. macvlan and ipvlan do not, because meshd does not filter them."""
+"""The drivers that support ``--opt allow``. meshd does not filter macvlan and ipvlan traffic at all."""
 
 FORWARDING, ADVERTISING, DHCP = "forwarding", "router-advertisements", "dhcp-server"
 KNOWN = (FORWARDING, ADVERTISING, DHCP)
@@ -32,7 +32,7 @@ def parse(text: str) -> tuple[str, ...]:
 
 
 def allowed(options: Mapping[str, str], own: Iterable[str] = ()) -> frozenset[str]:
-    """Return an endpoint's permissions: those in the network's ``options`` plus its ``own``.
+    """Return the permissions in a network's ``options``, plus ``own``: those given to the endpoint itself.
 
     Unknown permissions from later versions are ignored.
     """

@@ -1,4 +1,4 @@
-"""Indexes the names, VNIs, parents and subnets in use, so that creating a network needs no scan."""
+"""Lookup tables of the names, VNIs, parent interfaces and subnets that networks use, to avoid scans."""
 
 from collections.abc import Hashable, Iterable, Iterator
 
@@ -31,7 +31,7 @@ class Claims(IndexedDict[NetworkId, Network]):
         return self._networks("vni", vni)
 
     def on_parent(self, parent: str) -> Iterator[tuple[NetworkId, Network]]:
-        """Yield the networks that specify this parent."""
+        """Yield the macvlan and ipvlan networks that were created with this parent interface."""
         return self._networks("parent", parent)
 
     def prefixes(self, lan: str | None = None) -> list[Prefixes]:
@@ -59,7 +59,7 @@ class Claims(IndexedDict[NetworkId, Network]):
         return [("name", value.name), ("vni", value.vni), ("parent", parent_of(value))]
 
     def _filing(self, network: Network) -> Iterator[tuple[Prefixes, UsedPrefix]]:
-        """Yield each of the network's subnets, paired with each set of used prefixes that must contain it."""
+        """Yield (collection, subnet) for each subnet of ``network`` and each collection that must list it."""
         lan = own_lan(network.driver, parent_of(network), host_access=network.host_access)
         sets = [self._routed] if lan is None else [self._on_lans, self._on_lan.setdefault(lan, Prefixes())]
         for subnet in network.subnets:

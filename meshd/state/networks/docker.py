@@ -21,7 +21,7 @@ SHORT_ID = 12
 FLAGS = {"yes": True, "true": True, "no": False, "false": False}
 MTU_KEYS = ("mtu", "com.docker.network.driver.mtu")
 OWN_KEYS = ("driver", "parent", "mode", *MTU_KEYS, "vni", "host-access", "broadcast")
-"""The keys that ``docker network create -o`` accepts besides OPTIONS in state/networks/request.py."""
+"""The option names that ``docker network create -o`` accepts besides OPTIONS in state/networks/request.py."""
 
 
 class CreateArguments(msgspec.Struct, frozen=True):
@@ -29,15 +29,18 @@ class CreateArguments(msgspec.Struct, frozen=True):
 
     docker_id: str
     options: Mapping[str, str]
-    subnets: tuple[Subnet, ...]  # with the gateways that Docker chose, or "" for none
-    aux: tuple[str, ...] = ()  # from --aux-address
+    # The subnets, each with the gateway that Docker chose, or "" if it chose none.
+    subnets: tuple[Subnet, ...]
+    aux: tuple[str, ...] = ()  # the addresses given with --aux-address
     internal: bool = False
     ipv6: bool = False
-    ours: bool = True  # meshd's IPAM driver allocates the addresses
+    ours: bool = True  # whether meshd's IPAM driver allocates the addresses
 
 
 LABEL = "com.docker.network.id"
-"""The label of a network made by `docker network create`. Its value is that Docker engine's id for it."""
+"""The name of the label that a network gets from `docker network create`. The label's value is the id that
+the creating Docker engine gave the network.
+"""
 
 
 def filed_under(docker_id: str) -> bytes:

@@ -29,12 +29,14 @@ def spelled(options: Mapping[str, str]) -> dict[str, str]:
 
 
 def is_encrypted(network: Network) -> bool:
-    """Return whether a network's packets may travel between hosts only through the tunnel."""
+    """Return whether a network's packets may travel between hosts only through the WireGuard tunnel."""
     return OPTION in network.options
 
 
 def tunnel_room(underlay_mtu: int, address: bytes) -> int:
-    """Return the size of the largest packet that fits the tunnel. ``address`` is the host's, packed.
+    """Return the size of the largest packet that fits the WireGuard tunnel.
+
+    ``address`` is the host's packed underlay address, whose IP version determines the overhead.
 
     The size is a multiple of PADDED_TO. WireGuard pads packets to such a multiple, so a peer with a larger
     MTU would otherwise send packets that are too large for this host.

@@ -16,7 +16,7 @@ MODES = {"macvlan": ("bridge", "private", "vepa", "passthru"), "ipvlan": ("l2", 
 
 LAN_DRIVERS = tuple(MODES)
 OWN_MAC_MODES = ("bridge", "private", "vepa")
-"""Modes in which an endpoint has its own MAC. In the others, it uses its parent's."""
+"""The macvlan modes in which an endpoint has its own MAC. In all other modes it has the parent NIC's."""
 
 IPVLAN_HOST_ACCESS = "ipvlan-host-access"
 """The daemon adds this option to ipvlan networks with --host-access, so that older versions refuse them."""
@@ -28,7 +28,7 @@ The frames are delivered either by the kernel or by a switch that reflects them.
 """
 
 ROUTED_MODES = ("l3", "l3s")
-"""Modes without ARP, in which the default route has a device but no gateway."""
+"""The ipvlan modes without ARP, in which a container's default route has a device but no gateway."""
 
 NAME_MAX_BYTES = 15  # the longest interface name; an alternative name (altname) may have 127 bytes
 PARENT = re.compile(r"[^\s/:%]{1,127}")
@@ -47,7 +47,7 @@ def mode_of(network: Network) -> str:
 
 
 def shares_parents_mac(network: Network) -> bool:
-    """Return whether a network's endpoints have their parent's MAC instead of their own."""
+    """Return whether a network's endpoints have the parent interface's MAC instead of their own."""
     return network.driver in LAN_DRIVERS and mode_of(network) not in OWN_MAC_MODES
 
 
@@ -57,15 +57,15 @@ def is_routed(network: Network) -> bool:
 
 
 def parent_of(network: Network) -> str | None:
-    """Return the configured parent, or None if each host uses its default route's interface."""
+    """Return a network's parent interface, or None if each host uses the interface of its default route."""
     return network.options.get("parent")
 
 
 def own_lan(driver: str, parent: str | None, *, host_access: bool) -> str | None:
-    """Return the parent interface if the subnet need only be unique among the networks on that parent.
+    """Return ``parent`` if a network's subnet need only be unique among the networks on that interface.
 
-    Returns None if the subnet must be unique among all networks: when each host chooses its own parent, or
-    when hosts have routes to the network's addresses.
+    Returns None if the subnet must be unique among all networks. That is the case if each host chooses its
+    own parent interface, or if hosts have routes to the network's addresses.
     """
     return parent if driver in LAN_DRIVERS and not host_access else None
 

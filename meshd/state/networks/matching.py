@@ -54,7 +54,7 @@ def differences(network: Network, request: NetworkRequest) -> list[str]:
 
 
 def _with(there: list[str], asked: list[str]) -> tuple[list[str], list[str]]:
-    """Return (actual, requested) for comparison. Extra values in ``there`` do not count as a difference."""
+    """Return (actual, requested) values to compare. Both are ``there`` if it has all values in ``asked``."""
     return (there, there) if {*asked} <= {*there} else (there, asked)
 
 

@@ -113,7 +113,10 @@ def _choose(
 def _locate(
     pools: Sequence[Prefix], lengths: Sequence[int], counts: Sequence[int], at: int
 ) -> tuple[Prefix, int, int, int]:
-    """Find the ``at``-th subnet. Returns its pool, prefix length, position there, and subnets remaining."""
+    """Find the subnet at position ``at`` when the subnets of all ``pools`` are counted in order.
+
+    Returns its pool, its prefix length, its position in that pool, and how many subnets remain in the pool.
+    """
     for pool, size, candidates in zip(pools, lengths, counts, strict=True):
         if at < candidates:
             return pool, size, at, candidates - at

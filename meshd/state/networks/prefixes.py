@@ -1,4 +1,4 @@
-"""An index of the prefixes in use, for finding overlaps without comparing against all of them.
+"""A lookup structure of the IP prefixes in use, which finds overlaps without comparing every prefix.
 
 If two prefixes overlap, one contains the other. So there are two cases to check: an existing prefix starts
 inside the new one, or it contains the new one's first address. The second check takes one lookup per prefix
@@ -26,13 +26,15 @@ class Prefixes:
     """A set of used prefixes of both families. A prefix may have several users."""
 
     def __init__(self, taken: Iterable[UsedPrefix] = ()) -> None:
-        self._users: dict[tuple[int, int, int], list[UsedPrefix]] = {}  # by IP version, first address, length
+        # What uses each prefix, keyed by (IP version, first address, prefix length).
+        self._users: dict[tuple[int, int, int], list[UsedPrefix]] = {}
         # Per IP version, each prefix's first address and length, sorted.
         self._first: dict[int, list[tuple[int, int]]] = {4: [], 6: []}
         self._lengths: dict[int, Counter[int]] = {4: Counter(), 6: Counter()}
         # Per IP version, the contiguous ranges of used addresses, sorted.
         self._stretches: dict[int, list[tuple[int, int]]] = {4: [], 6: []}
-        self._removed: set[int] = set()  # IP versions whose ``_stretches`` must be recomputed
+        # The IP versions whose ranges of used addresses must be recomputed, because a prefix was removed.
+        self._removed: set[int] = set()
         for each in taken:
             self.add(each)
 
@@ -56,7 +58,11 @@ class Prefixes:
             self._removed.add(version)
 
     def meeting(self, prefix: Prefix) -> UsedPrefix | None:
-        """Return a used prefix that overlaps ``prefix``: the largest supernet, or else the first subnet."""
+        """Return a used prefix that overlaps ``prefix``, or None.
+
+        That is the largest used prefix that contains ``prefix`` or, if there is none, the first one inside
+        it.
+        """
         version, first, bits = prefix.version, int(prefix.network_address), prefix.max_prefixlen
         for length in sorted(self._lengths[version]):
             if length > prefix.prefixlen:

@@ -31,7 +31,8 @@ from meshd.state.networks.subnets import check_free, lay_out, parse_subnets
 LABELS_MAX = 64  # the most labels per network; the same limit applies to options
 LABEL_KEY_MAX_CHARS = 255
 LABEL_VALUE_MAX_CHARS = 1024
-LABELS_MAX_BYTES = 16 * 1024  # per network, so that its record stays far below ITEM_MAX_BYTES
+# The limit on the total size of a network's labels, so that its record stays far below ITEM_MAX_BYTES.
+LABELS_MAX_BYTES = 16 * 1024
 
 NAME = re.compile(r"[a-z0-9][a-z0-9_.-]{0,62}")
 ID = re.compile(f"[0-9a-f]{{{2 * ID_BYTES}}}")
@@ -51,7 +52,7 @@ class Option(NamedTuple):
     """The valid uses of one ``--opt KEY=``."""
 
     values: tuple[str, ...]  # the allowed values; empty for any
-    drivers: tuple[str, ...] = ()  # the drivers that support it; empty for all
+    drivers: tuple[str, ...] = ()  # the drivers that support the option; empty if all do
 
 
 OPTIONS = {
@@ -84,7 +85,9 @@ WHY_NOT_ASKED = {
         "the LAN determines which broadcasts are delivered",
     ),
 }
-"""Error texts for each overlay-only flag: why a bridge network refuses it, and why macvlan and ipvlan do."""
+"""For each flag that only overlay networks accept, two error texts: why a bridge network refuses the flag,
+and why macvlan and ipvlan networks do.
+"""
 
 ONE_LAN = (
     "choose another subnet; if two LANs use the same subnet, each network needs its own --parent and "
@@ -178,12 +181,15 @@ def plan_network(
 
 
 def needs_broadcast(options: Mapping[str, str]) -> bool:
-    """Return whether the options need --broadcast: they use virtual addresses or router advertisements."""
+    """Return whether the options need --broadcast, as virtual addresses and router advertisements do."""
     return vips.OPTION in options or allowed.ADVERTISING in allowed.allowed(options)
 
 
 def taken_prefixes(networks: Claims, hosts: Iterable[HostFacts], lan: str | None = None) -> list[Prefixes]:
-    """Return the prefixes that a new subnet must not overlap. See Claims.prefixes for ``lan``."""
+    """Return the prefixes that a new subnet must not overlap: networks' subnets and hosts' routes.
+
+    If ``lan`` names a parent interface, the subnets of networks on other parent interfaces are left out.
+    """
     routes = (prefix_taken(to, f"route {to} of {facts.name}") for facts in hosts for to in facts.routes)
     return [*networks.prefixes(lan), Prefixes(filter(None, routes))]
 

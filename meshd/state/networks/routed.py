@@ -15,7 +15,7 @@ from meshd.state.addresses.layout import Prefix
 
 OPTION = "routed"
 DRIVERS = ("overlay", "bridge")
-"""The drivers that support the option. macvlan and ipvlan networks are never masqueraded anyway."""
+"""The drivers that support ``--opt routed``. macvlan and ipvlan networks are never masqueraded anyway."""
 
 BYTES = {"ipv4": 4, "ipv6": 16}
 """The address length of each family, by its name."""

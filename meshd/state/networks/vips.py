@@ -17,10 +17,11 @@ from meshd.model import Network
 
 OPTION = "vip"
 DRIVERS = ("overlay", "bridge")
-"""The drivers that support the option. macvlan and ipvlan do not, because meshd does not filter them."""
+"""The drivers that support ``--opt vip``. meshd does not filter macvlan and ipvlan traffic at all."""
 
 VIPS_MAX = 64
-"""The most virtual addresses per network. Each one adds firewall elements for every local endpoint."""
+"""The most virtual addresses per network. Each address adds nftables set elements for every local endpoint.
+"""
 
 Ip = ipaddress.IPv4Address | ipaddress.IPv6Address
 
