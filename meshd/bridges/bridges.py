@@ -55,7 +55,7 @@ async def find(cluster: Cluster, name: str) -> tuple[bytes, Bridge]:
 
 
 async def look(cluster: Cluster, name: str) -> Nic:
-    """Read a device. Raises KernelError."""
+    """Read a network interface's state from the kernel. Raises KernelError."""
     return await cluster.reconciler.in_kernel_thread(cluster.kernel.bridging.card, name)
 
 
@@ -102,7 +102,7 @@ async def create(cluster: Cluster, request: BridgeRequest) -> tuple[BridgeState,
 
 
 def unrecorded(cluster: Cluster, card: Nic) -> bytes | None:
-    """Return the bridge's id if this cluster's meshd created it but has lost its record, otherwise None."""
+    """Return the id of the LAN bridge ``card`` if this cluster created it but lost its record, else None."""
     if not names.is_lan_bridge(card.alias):
         return None
     bridge_id = names.alias_network(card.alias, cluster.mark)
@@ -112,8 +112,8 @@ def unrecorded(cluster: Cluster, card: Nic) -> bytes | None:
 async def _take_back(cluster: Cluster, bridge_id: bytes, card: Nic) -> BridgeState:
     """Rebuild a bridge's record, leaving the device untouched because it carries the host's addresses.
 
-    The NIC that shares the bridge's MAC is recorded as its port. Removing that NIC later moves all of the
-    bridge's addresses and routes back to it.
+    The NIC that shares the bridge's MAC is recorded as its port. If that NIC is later removed from the
+    bridge, all of the bridge's addresses and routes move to the NIC.
     """
     ports = [await brief(cluster, name) for name in card.ports]
     kept = tuple(
@@ -133,7 +133,7 @@ async def owner_of(card: Nic) -> Owner | None:
 
 
 def taken(cluster: Cluster, card: Nic, owner: Owner | None) -> Conflict:
-    """Return the error for a bridge name that an existing device has, saying who owns that device."""
+    """Return the error for a requested bridge name that the device ``card`` already has, naming its owner."""
     what = "a bridge" if card.kind == "bridge" else f"a {card.kind} device" if card.kind else "a NIC"
     if unrecorded(cluster, card) is not None:
         return Conflict(
@@ -216,7 +216,7 @@ async def forget(cluster: Cluster, bridge_id: bytes) -> None:
 
 
 def port_state(found_: BridgeState, port: BridgePort) -> tuple[str, float | None]:
-    """Return a port's state and, if it is unconfirmed, the seconds until it is rolled back."""
+    """Return a bridge port's state and, if it is unconfirmed, the seconds until it is rolled back."""
     if port.name not in found_.card.ports:
         return "missing", None
     if not port.deadline_ms:
@@ -226,7 +226,7 @@ def port_state(found_: BridgeState, port: BridgePort) -> tuple[str, float | None
 
 def publish(kind: str, cluster: Cluster, **fields: object) -> None:
     """Log and publish an event about a bridge port."""
-    # the operator asked for these two events, so they are not logged as warnings
+    # Confirming or removing a port is the operator's own doing, so it is not logged as a warning.
     settled = kind in ("bridge-port-confirmed", "bridge-port-removed")
     (log.info if settled else log.warning)(kind.replace("-", " "), **fields)
     cluster.events.publish(kind, **fields)

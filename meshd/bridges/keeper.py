@@ -1,8 +1,8 @@
-"""Puts NICs back into their LAN bridges if they are no longer ports of them.
+"""Keeps each NIC that the operator added to a LAN bridge in that bridge.
 
 A NIC that was removed from its bridge, or plugged in late, is added again. Addresses that a DHCP client or
-the boot configuration puts on it are moved to the bridge. A NIC that another program added to a different
-bridge is left there. Repeated repairs of the same port back off exponentially.
+the boot configuration puts on the NIC are moved to the bridge. A NIC that another program added to a
+different bridge is left there. Repeated repairs of the same port back off exponentially.
 """
 
 import msgspec
@@ -20,8 +20,9 @@ from meshd.runtime.cluster import Cluster
 
 log = structlog.get_logger("meshd.bridges")
 
-REST_S = 0.2  # minimum pause between checks; starting containers can trigger hundreds in a burst
-BACKOFF_S = 1.0  # minimum time between two repairs of a port; doubles each time
+# Minimum pause between checks of the bridge ports; starting containers can trigger hundreds in a burst.
+REST_S = 0.2
+BACKOFF_S = 1.0  # minimum time between two repairs of a bridge port; doubles each time
 BACKOFF_MAX_S = 60.0
 
 
@@ -35,11 +36,11 @@ class PortKeeper:
         self._waits: dict[str, tuple[float, float]] = {}
 
     def changed(self) -> None:
-        """Schedule a check, because a device or address has changed."""
+        """Schedule a check of the LAN bridges' ports, because a device or address has changed."""
         self._wake.set()
 
     async def run(self) -> None:
-        """Check the ports at once, after every change and every RECONCILE_S, until cancelled."""
+        """Check the LAN bridges' ports now, after every change and every RECONCILE_S, until cancelled."""
         while True:
             self._wake = trio.Event()
             await self.look()
@@ -50,7 +51,7 @@ class PortKeeper:
                 await self._wake.wait()
 
     async def look(self) -> None:
-        """Check and repair every port once."""
+        """Check and repair every port of every LAN bridge once."""
         for bridge_id, bridge in [*self._cluster.bridges.items()]:
             for port in bridge.ports:
                 try:
@@ -85,7 +86,7 @@ class PortKeeper:
                 await self._join(bridge_id, bridge, port, card, device)
 
     def _may_repair(self, name: str) -> bool:
-        """Return whether a port may be repaired now, and if so increase its backoff."""
+        """Return whether a bridge port may be repaired now, and if so increase its backoff."""
         now = trio.current_time()
         at, wait = self._waits.get(name, (0.0, 0.0))
         if now < at:
@@ -121,7 +122,7 @@ class PortKeeper:
 
 
 def wrong(bridge: Bridge, card: Nic) -> str:
-    """Return why a recorded port is not in its bridge, or "" if it is."""
+    """Return why the NIC ``card`` is not in the bridge that it should be a port of, or "" if it is."""
     if card.missing:
         return f"{card.name}, a port of bridge {bridge.name}, does not exist on this host"
     if card.master and card.master != bridge.name:
@@ -133,7 +134,7 @@ def wrong(bridge: Bridge, card: Nic) -> str:
 
 
 async def findings(cluster: Cluster) -> list[Finding]:
-    """List recorded ports that are not in their bridge, for ``diff``. Raises KernelError."""
+    """List the NICs that are missing from their LAN bridges, for ``meshctl diff``. Raises KernelError."""
     found = []
     for bridge in [*cluster.bridges.values()]:
         for port in bridge.ports:

@@ -49,8 +49,8 @@ def maker(bridge: str, root: Path | None = None) -> Owner | None:
 def _network_manager(card: Nic, root: Path) -> Owner | None:
     """Return an Owner if NetworkManager manages or watches a device, otherwise None.
 
-    For a device that it only watches, NetworkManager generates a profile named after the device. Only root
-    can read that file, so this function just checks that it exists.
+    NetworkManager *watches* a device that another program has configured, and generates a profile named after
+    that device. Only root can read the profile, so this function just checks that it exists.
     """
     found = managers.network_manager(_read(root / f"run/NetworkManager/devices/{card.index}"))
     if found is None:

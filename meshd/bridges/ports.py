@@ -29,10 +29,13 @@ from meshd.runtime.tables import Tables
 
 CONFIRM_S = 60.0
 CONFIRM_MIN_S = 1.0
-CONFIRM_MAX_S = 3600.0  # the longest time for confirming a port; a locked-out operator would not wait longer
-DEADLINE_STEP_S = 10.0  # how often the deadline is checked, in case the host was suspended
+# The longest time for confirming a bridge port; a locked-out operator would not wait longer.
+CONFIRM_MAX_S = 3600.0
+# How often a new bridge port's confirmation deadline is checked, in case the host was suspended.
+DEADLINE_STEP_S = 10.0
 REVERT_RETRY_S = 1.0
-STOP_S = 5.0  # time limit for a rollback at shutdown; systemd gives a stopping daemon 10 s
+# Time limit for rolling back an unconfirmed bridge port at shutdown; systemd gives a stopping daemon 10 s.
+STOP_S = 5.0
 
 ALARM = AlarmKind("bridge-revert", check="bridges")
 WAITS = AlarmKind("bridge-unconfirmed", check="bridges")
@@ -52,7 +55,7 @@ class PortRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class AddedPort(msgspec.Struct, frozen=True):
-    """The result of adding a port: the bridge, and warnings for the operator."""
+    """The result of adding a NIC to a LAN bridge: the bridge, and warnings for the operator."""
 
     found: BridgeState
     warnings: tuple[str, ...]
@@ -60,7 +63,7 @@ class AddedPort(msgspec.Struct, frozen=True):
 
 
 class PendingPort(msgspec.Struct, frozen=True):
-    """A port that has not been confirmed yet."""
+    """A NIC that was added to a LAN bridge, and is taken out again unless the operator confirms."""
 
     id: bytes
     bridge: Bridge
@@ -68,12 +71,12 @@ class PendingPort(msgspec.Struct, frozen=True):
 
     @property
     def left_s(self) -> float:
-        """Seconds until the port is rolled back."""
+        """Seconds until the unconfirmed bridge port is rolled back."""
         return (self.port.deadline_ms - boottime_ms()) / 1000
 
 
 def pending(tables: Tables) -> PendingPort | None:
-    """Return the port that awaits confirmation, if any. There is at most one."""
+    """Return the bridge port that awaits the operator's confirmation, if any. There is at most one."""
     for bridge_id, bridge in tables.bridges.items():
         for port in bridge.ports:
             if port.deadline_ms:
@@ -82,7 +85,7 @@ def pending(tables: Tables) -> PendingPort | None:
 
 
 async def add(cluster: Cluster, request: PortRequest) -> AddedPort:
-    """Add a NIC to a bridge and move its addresses and routes there, pending ``confirm``.
+    """Add a NIC to a bridge and move its addresses and routes there. The operator must then confirm.
 
     If the NIC is already a port of the bridge, nothing changes, including its deadline. Raises BadRequest,
     NotFound, Conflict, Unavailable or KernelError, with nothing changed.
@@ -150,7 +153,7 @@ async def _check_may_join(cluster: Cluster, card: Nic, device: Nic) -> None:
 
 
 async def _named(cluster: Cluster, name: str, interface: str, *, adding: bool) -> tuple[bytes, Bridge]:
-    """Find the bridge for adding or removing a port.
+    """Find the LAN bridge ``name``, in order to add or remove the NIC ``interface``.
 
     Raises NotFound, or Conflict naming the owner if the bridge is not meshd's.
     """
@@ -200,7 +203,7 @@ async def device_configuration(cluster: Cluster, index: int) -> rules.DeviceConf
 
 
 async def _port(cluster: Cluster, card: Nic, device: Nic, confirm_within_s: float) -> BridgePort:
-    """Build a new port's record, including the current configuration of the NIC and the bridge.
+    """Build a new bridge port's record, including the current configuration of the NIC and the bridge.
 
     Raises Conflict if the NIC's configuration cannot be moved.
     """
@@ -230,7 +233,7 @@ async def _port(cluster: Cluster, card: Nic, device: Nic, confirm_within_s: floa
 def warnings(
     bridge: Bridge, card: str, had: rules.DeviceConfiguration, *, follows: bool = False
 ) -> list[str]:
-    """Return one-line warnings for the operator about a new port.
+    """Return one-line warnings for the operator about a NIC that was just added to a bridge.
 
     ``follows`` is true if the NIC's DHCP client is known to move to the bridge by itself.
     """
@@ -254,7 +257,7 @@ def warnings(
 
 
 def move(bridge: Bridge, port: BridgePort, *, restore: bool = False, mac: bytes = b"") -> Move:
-    """Describe the kernel change that adds or removes a port.
+    """Describe the kernel change that moves a NIC into or out of a bridge.
 
     With ``restore``, addresses and routes that the kernel has lost are restored from the port's record.
     ``mac`` is the bridge's MAC afterwards, if it differs from the recorded one.
@@ -273,7 +276,7 @@ def move(bridge: Bridge, port: BridgePort, *, restore: bool = False, mac: bytes 
 
 
 def port_alarm(name: str) -> AlarmKind:
-    """Return the alarm about a port that is not in its bridge. The code includes the port's name."""
+    """Return the kind of alarm for the NIC ``name`` missing from its bridge. Each NIC has its own code."""
     return AlarmKind(f"bridge-port {name}", check="bridges")
 
 
@@ -285,7 +288,7 @@ def _waits(bridge: str, port: BridgePort) -> Alarm:
 
 
 async def confirm(cluster: Cluster) -> BridgeState:
-    """Confirm the pending port. Confirming again is not an error.
+    """Make the unconfirmed bridge port permanent. Confirming again is not an error.
 
     Raises Conflict if there is no such port or its deadline has passed, and Unavailable.
     """
@@ -305,7 +308,7 @@ async def confirm(cluster: Cluster) -> BridgeState:
 
 
 def _confirmed_last(cluster: Cluster) -> bytes:
-    """Return the bridge whose port was confirmed last.
+    """Return the id of the bridge whose port was confirmed last.
 
     Raises Conflict if there is none, or if a port has been rolled back since.
     """
@@ -333,13 +336,13 @@ def with_port(bridge: Bridge, port: BridgePort) -> Bridge:
 
 
 async def remove(cluster: Cluster, name: str, interface: str) -> None:
-    """Remove a port, and move its addresses and routes from the bridge back to the NIC.
+    """Take a NIC out of a bridge, and move the NIC's addresses and routes from the bridge back to the NIC.
 
     Raises NotFound, Conflict, Unavailable, KernelError.
     """
     async with cluster.locks.bridging:
         bridge_id, bridge = await _named(cluster, name, interface, adding=False)
-        # ``interface`` may be an alternative name of a port
+        # ``interface`` may be an alternative name (altname) of the NIC
         if all(port.name != interface for port in bridge.ports):
             interface = (await look(cluster, interface)).name
         port = next((port for port in bridge.ports if port.name == interface), None)
@@ -386,7 +389,7 @@ async def _take_out(
 
 
 async def expire(cluster: Cluster, bridge_id: bytes, port: BridgePort) -> None:
-    """Wait for a port's deadline, then roll it back unless it was confirmed or removed."""
+    """Wait for a bridge port's confirmation deadline, then roll the port back if it is still unconfirmed."""
     # Unlike trio's clock, the time since boot advances during suspend.
     while (left_ms := port.deadline_ms - boottime_ms()) > 0:  # noqa: ASYNC110
         await trio.sleep(min(left_ms / 1000, DEADLINE_STEP_S))
@@ -394,7 +397,7 @@ async def expire(cluster: Cluster, bridge_id: bytes, port: BridgePort) -> None:
 
 
 async def revert(cluster: Cluster, bridge_id: bytes, port: BridgePort, why: str) -> None:
-    """Roll back an unconfirmed port, retrying until that succeeds."""
+    """Roll back an unconfirmed bridge port, retrying until that succeeds."""
     while True:
         try:
             async with cluster.locks.bridging:
@@ -408,7 +411,7 @@ async def revert(cluster: Cluster, bridge_id: bytes, port: BridgePort, why: str)
 
 
 async def go_back(cluster: Cluster, bridge_id: bytes, port: BridgePort, why: str) -> None:
-    """Roll back a port unless it was confirmed or removed. Call with ``locks.bridging`` held.
+    """Roll back a bridge port unless it was confirmed or removed. Call with ``locks.bridging`` held.
 
     Raises Unavailable or KernelError, after which the call can be retried.
     """
@@ -428,7 +431,7 @@ async def go_back(cluster: Cluster, bridge_id: bytes, port: BridgePort, why: str
 
 
 async def recover(cluster: Cluster) -> None:
-    """Roll back a port that an earlier run left unconfirmed, or resume waiting for its confirmation.
+    """Roll back a bridge port that the daemon's last run left unconfirmed, or keep awaiting confirmation.
 
     Call at start-up, before the kernel is changed. If the rollback fails, for example because the disk is
     full, it is retried in the background.
@@ -455,7 +458,7 @@ async def recover(cluster: Cluster) -> None:
 
 
 async def stop(cluster: Cluster) -> None:
-    """Roll back an unconfirmed port before the daemon stops, since nothing would do so afterwards."""
+    """Roll back an unconfirmed bridge port before the daemon stops, since nothing would do so afterwards."""
     waiting, why = pending(cluster), "the daemon was stopped before the change was confirmed"
     if waiting is not None:
         with trio.move_on_after(STOP_S):

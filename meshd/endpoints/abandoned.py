@@ -6,25 +6,28 @@ from meshd.model import HOST_NETNS, EndpointId
 from meshd.runtime.cluster import Cluster
 
 Life = tuple[EndpointId, int]
-"""An endpoint's id and creation time. The id is not unique: a restart with the same address reuses it."""
+"""An endpoint's id and creation time. The id alone is ambiguous.
+
+A container that restarts with the same address gets the same endpoint id.
+"""
 
 
 class Abandoned:
-    """Tracks which endpoints' veth peers have been moved out of the host's namespace."""
+    """Tracks, for each endpoint, whether its veth's container end has left the host's namespace."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
-        # endpoints whose veth peer was moved into a container; they are not checked again
+        # endpoints whose veth's container end has left the host's namespace; they are not checked again
         self._moved: set[Life] = set()
         # when each endpoint was first seen; its creation time is not used, because the wall clock may jump
         self._since: dict[Life, float] = {}
 
     async def release(self) -> None:
-        """Release the abandoned endpoints. Call periodically."""
+        """Release the endpoints whose veth was never moved into a container. Call periodically."""
         await release_vanished(self._cluster, await self.find())
 
     async def find(self) -> list[EndpointId]:
-        """List the endpoints whose veth peer is still in the host's namespace after VANISHED_GRACE_S."""
+        """List the endpoints whose veth still has both ends on the host after VANISHED_GRACE_S."""
         cluster, since, now = self._cluster, self._since, self._cluster.now()
         cluster.locks.left &= cluster.attachments.keys()
         for gone in cluster.locks.callers.keys() - cluster.attachments.keys():

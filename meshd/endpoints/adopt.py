@@ -38,7 +38,7 @@ ID_START = names.NAME_HEX // 2  # bytes of an id that appear in a device's name
 
 
 def lost(tables: Tables) -> list[EndpointId]:
-    """List this host's endpoints that have a record but no attachment."""
+    """List the endpoints that a record places on this host, but that have no attachment here."""
     return [e for e in tables.endpoints.of(tables.me) if e not in tables.attachments]
 
 
@@ -76,7 +76,10 @@ def _is_unknown_bridge(cluster: Cluster, link: Link) -> bool:
 
 
 async def _read(cluster: Cluster, strange: Sequence[str]) -> None:
-    """Read the networks, and the endpoints of the unrecorded devices ``strange``, from the kernel."""
+    """Read the networks and running endpoints from the kernel.
+
+    ``strange`` names the endpoint devices that have no attachment record. Only their endpoints are read.
+    """
     ask, kernel, adoption = cluster.reconciler.in_kernel_thread, cluster.kernel, cluster.part(Adoption)
     dump = await ask(kernel.dump, cluster.mark)
     ours = dump.ours
@@ -114,7 +117,10 @@ def adopt_no_more(cluster: Cluster) -> None:
 
 
 async def _decide(cluster: Cluster, *, in_sync: bool) -> None:
-    """Adopt what can be adopted now, and skip endpoints that are gone or that a record contradicts."""
+    """Adopt the networks and endpoints that can be adopted now.
+
+    An endpoint is given up if its container has exited, or if an existing record contradicts it.
+    """
     adoption = cluster.part(Adoption)
     alone = not adoption.knew_others and cluster.members.keys() - cluster.gone() <= {cluster.me}
     adoption.written += await adopt_networks(cluster, adoption.networks, alone=alone)
@@ -154,7 +160,7 @@ def _has_ended(item: Item | None) -> bool:
 async def _drop_ended(cluster: Cluster) -> None:
     """Remove containers that have exited from the endpoints that await adoption.
 
-    Also remove the host's own endpoint on a network that has no record, once that network has no containers.
+    If a network has neither a record nor containers, its --host-access endpoint is removed as well.
     """
     ask, waiting = cluster.reconciler.in_kernel_thread, cluster.part(Adoption).waiting
     for each in [*waiting.values()]:
@@ -214,7 +220,8 @@ async def _settle_lost(cluster: Cluster) -> None:
             found = RunningEndpoint(id_, body.network, names.veth(id_), body.ifname, body.mac, body.ips)
             await take_over(cluster, found, item_of(cluster, id_))
             continue
-        # If the device was adopted under a new id before this record came, give that endpoint the names.
+        # The device may have been adopted under a new id before this original record arrived. Copy the
+        # original name and aliases to the adopted endpoint.
         for twin in twins:
             await amend.rename(cluster, twin, body.name, body.aliases)
         log.info("endpoint released: no trace of it on this host", endpoint=text_id(id_))

@@ -16,11 +16,14 @@ class Adoption:
         self.knew_others = False  # whether the kernel's entries show that the cluster had other hosts
         self.written: list[bytes] = []
         """Ids of the adopted networks and endpoints, which may lack their original names."""
-        self.lost_state = False  # whether this daemon has learnt that its state was incomplete
+        self.lost_state = False  # whether this daemon has found out that some of its records were lost
         self.may_be_old = False
-        """Whether the state on disk may be an old backup, because run_dir had no copy to compare it with."""
+        """Whether the state on disk may have been restored from an old backup.
+
+        This is assumed if the daemon's run directory had no copy of the state to compare with.
+        """
         self.outdated: dict[EndpointId, Version] = {}
-        """If ``may_be_old`` is set, the versions of the stored tombstones that match running endpoints.
+        """The versions of stored tombstones that match running endpoints, if the state may be outdated.
 
         These tombstones are ignored, because they may belong to an earlier container with the same address.
         """

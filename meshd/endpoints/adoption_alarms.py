@@ -44,7 +44,7 @@ def report_outcome(cluster: Cluster) -> None:
 
 
 def _nameless(cluster: Cluster, records: Mapping[bytes, Network | Endpoint]) -> str:
-    """List the first few adopted records that still lack their names, or return "" if there are none."""
+    """List the first few adopted networks or endpoints whose original name is still lost, or return ""."""
     adopted = (id_ for id_ in cluster.part(Adoption).written if id_ in records)
     return text_first(
         [records[id_].name for id_ in adopted if records[id_].name == recovered.name(id_)], NAMED_MAX

@@ -77,7 +77,7 @@ async def redistribute_ports(cluster: Cluster, ports: Mapping[EndpointId, Sequen
 
 
 async def update(cluster: Cluster, endpoint_id: EndpointId, change: Callable[[Endpoint], Endpoint]) -> None:
-    """Rewrite a local endpoint's record if ``change``, which gets the current record, alters it.
+    """Call ``change`` with a local endpoint's record, and commit the result if it is different.
 
     Raises NotFound, or Unavailable on a disk error.
     """

@@ -108,8 +108,9 @@ async def _create(cluster: Cluster, network: Item, wanted: CheckedRequest) -> At
             raise
         kept = await keep_if_in_use(cluster, network)
         on_lan_with_host = where is not None and networks.facts(network).host_access
-        # The records cause further kernel changes in two cases: the network was removed during the attach and
-        # has been restored, or it is a LAN network with host access.
+        # Writing the endpoint's records causes further kernel changes in two cases: if the network was
+        # removed during the attach and has just been restored, or if it is a macvlan or ipvlan network with
+        # --host-access.
         if kept or on_lan_with_host:
             await _check_programmed(cluster, new)
         if wanted.caller:
@@ -121,7 +122,7 @@ async def _create(cluster: Cluster, network: Item, wanted: CheckedRequest) -> At
 async def _reserve(
     cluster: Cluster, network: Item, wanted: CheckedRequest, until_recorded: AsyncExitStack
 ) -> _Reserved:
-    """Choose the id, MAC and addresses, and reserve them and the published ports."""
+    """Choose a new endpoint's id, MAC and addresses, and reserve those and the ports that it publishes."""
     facts, layout, earlier = networks.facts(network), Layout.of(network), wanted.reserved
     id_ = earlier.endpoint if earlier else fresh_endpoint_id(cluster)
     until_recorded.enter_context(cluster.locks.attaching(network.id, facts.name, id_))
@@ -254,7 +255,8 @@ class _Occupied(Conflict):
 
 def _peer_refused(new: Attached, peer: PeerSpec, error: KernelError) -> MeshdError:
     """Translate a failure to create the veth's container end into an error that the caller can act on."""
-    # EEXIST without a hint means that the container's interface name is taken; with one, the host end's.
+    # EEXIST means that a name is taken. If the error has no hint, the taken name is that of the interface in
+    # the container. Otherwise it is that of the veth's host end.
     if error.errno == errno.EEXIST and not error.hint:
         where = new.attachment.netns_path or "the namespace"
         return _Occupied(f"{where} already has an interface {peer.peer}", "use another ifname")
@@ -294,7 +296,8 @@ async def _check_programmed(cluster: Cluster, new: Attached) -> None:
 def _records(cluster: Cluster, new: Attached) -> list[Item]:
     """Build the records of a new endpoint.
 
-    Raises Conflict if its network was removed, or its address was attached on another host, in the meantime.
+    Raises Conflict if, since the attach began, the network was removed or another host attached an endpoint
+    with the same address.
     """
     network = cluster.store.get(new.network.kind, new.network.id)
     if network is None or network.dead or (isinstance(network.body, Network) and network.body.removing):

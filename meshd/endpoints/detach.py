@@ -1,7 +1,7 @@
 """Removes local endpoints: on detach, when their namespace is gone, or after a reboot.
 
-The record is deleted before the link. The address is thus freed (after the reuse delay) whatever the kernel
-does, and the reconciler deletes any link that is left without a record.
+The endpoint's record is deleted before its device. So its address is freed (after the reuse delay) even if
+the kernel fails to delete the device. The reconciler deletes any device that is left without a record.
 """
 
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
@@ -40,7 +40,7 @@ async def detach(
 
     ``ended`` is called once the tombstone is on disk, before the link is deleted.
 
-    Raises Conflict for another host's endpoint, and for the host's own endpoint unless ``force`` is set.
+    Raises Conflict for another host's endpoint, and for a --host-access endpoint unless ``force`` is set.
     """
     endpoint, attachment = cluster.endpoints.get(endpoint_id), cluster.attachments.get(endpoint_id)
     if endpoint is not None and endpoint.host != cluster.me:
@@ -59,13 +59,13 @@ async def detach(
 
 
 async def detach_all(cluster: Cluster, endpoint_ids: Iterable[EndpointId]) -> None:
-    """Detach local endpoints in batches. The host's own endpoints are allowed."""
+    """Detach local endpoints in batches. Unlike ``detach``, this also accepts --host-access endpoints."""
     for some in _turns(cluster, endpoint_ids):
         await _unplug(cluster, some)
 
 
 async def detach_all_ahead(cluster: Cluster, endpoint_ids: Iterable[EndpointId]) -> None:
-    """Like ``detach_all``, but return as soon as the tombstones are on disk (see ``detach_ahead``)."""
+    """Detach local endpoints in batches, without waiting for the kernel to delete their devices."""
     for some in _turns(cluster, endpoint_ids):
         await _ahead(cluster, partial(_unplug, cluster, some))
 
@@ -117,7 +117,10 @@ async def detach_ahead(cluster: Cluster, endpoint_id: EndpointId) -> bool:
 
 
 async def _ahead(cluster: Cluster, end: Callable[[Callable[[], None]], Awaitable[bool]]) -> bool:
-    """Run the detach ``end`` in the background, and return as soon as it reports its tombstones on disk."""
+    """Run a detach in the background, and return as soon as its tombstones are on disk.
+
+    ``end`` performs the detach. It is passed a callback, which it calls once the tombstones are written.
+    """
     send, receive = trio.open_memory_channel[bool | MeshdError](2)
 
     async def job() -> None:
@@ -132,7 +135,7 @@ async def _ahead(cluster: Cluster, end: Callable[[Callable[[], None]], Awaitable
                 send.send_nowait(await end(ended))
             except MeshdError as error:
                 if told.is_set():
-                    raise  # ``_ahead`` has already returned, so the error is only logged
+                    raise  # the caller no longer waits for the result, so the error is only logged
                 send.send_nowait(error)
 
     cluster.background(job)
@@ -162,10 +165,10 @@ def _tombstone(cluster: Cluster, item: Item) -> Item:
 
 
 def _old_local_tombstones(tables: Tables) -> list[Key]:
-    """Return the keys of host-local endpoint tombstones to drop, once more than TOMBSTONES_MIN exist.
+    """List the tombstones of endpoints on host-local networks, if there are more than TOMBSTONES_MIN.
 
-    These tombstones are not needed on disk, because the reuse delay of an address is tracked in memory. The
-    threshold avoids dropping them at every detach.
+    The caller drops these tombstones. They are not needed on disk, because the reuse delay of an address is
+    tracked in memory. The threshold avoids dropping them at every detach.
     """
     ended = tables.store.ended_locals()
     return [Key(Kind.LOCAL_ENDPOINT, id_) for id_ in ended] if len(ended) > TOMBSTONES_MIN else []

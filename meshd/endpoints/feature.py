@@ -52,7 +52,8 @@ def _hooks(cluster: Cluster) -> Hooks:
         cluster.alarms.update(SHADOWED, await shadowed(cluster))
 
     async def recover() -> None:
-        # Rewrite records that fell below this host's floor first, or ``adopt`` would count them as lost.
+        # First rewrite the records of running endpoints that this host's floor has voided. Otherwise adoption
+        # would treat those records as lost.
         await voided.revive()
         await adopt(cluster)
 
@@ -82,7 +83,11 @@ def _hooks(cluster: Cluster) -> Hooks:
 
 
 async def _endpoint_gone(cluster: Cluster, network: NetworkId) -> None:
-    """React to a deleted endpoint: finish its network's removal, or release the host's own endpoint there."""
+    """Clean up a network after one of its endpoints was deleted.
+
+    If the network has no endpoints left, this finishes its pending removal. If it has no local containers
+    left, this releases this host's --host-access endpoint, except on a Kubernetes network.
+    """
     await on_endpoint_gone(cluster, network)
     item = cluster.store.get(Kind.NETWORK, network)
     if item is not None and not item.dead:

@@ -1,8 +1,8 @@
-"""Manages the host's own endpoint on networks created with --host-access or --kubernetes.
+"""Manages the endpoint that connects the host itself to a --host-access or --kubernetes network.
 
-This endpoint has an address and a MAC like any other, and its own device (plan/desired.py). On an overlay
-that is a veth pair. On a LAN it is a macvlan or ipvlan, because the kernel does not let a parent interface
-reach its children.
+This endpoint has an address and a MAC like any other, and its own device (plan/desired.py). On an overlay the
+device is a veth pair. On a macvlan or ipvlan network it is a macvlan or ipvlan device, because the kernel
+does not let a parent interface reach its children.
 
 The host's endpoint exists as long as a local container is on the network: the first attach creates it, and
 the last detach releases it. If either is interrupted, a periodic job catches up.
@@ -37,7 +37,7 @@ _UNFIT = re.compile(r"[^A-Za-z0-9_.-]")
 
 
 async def keep(cluster: Cluster, network: Item) -> None:
-    """Create or release the host's own endpoint on a network, as needed.
+    """Create or release this host's --host-access endpoint on a network, as needed.
 
     Raises Unavailable if there is no free address, or on a disk error.
     """
@@ -62,7 +62,7 @@ async def keep(cluster: Cluster, network: Item) -> None:
 
 
 async def follow(cluster: Cluster, network_id: NetworkId) -> None:
-    """Create or release this host's own endpoint after its network was created, changed or removed."""
+    """Create or release this host's --host-access endpoint after a network's record has changed."""
     if network_id in cluster.networks:
         await keep(cluster, networks.by_id(cluster, network_id))
         return
@@ -74,7 +74,10 @@ async def follow(cluster: Cluster, network_id: NetworkId) -> None:
 
 
 async def keep_all(cluster: Cluster) -> None:
-    """Create or release the host's own endpoint on every network. The first error is raised at the end."""
+    """Create or release this host's --host-access endpoint on every network, as needed.
+
+    If that fails for a network, the others are still handled, and the first error is then raised.
+    """
     refused: list[MeshdError] = []
     with_access = [id_ for id_, network in cluster.networks.items() if network.host_access]
     removed = cluster.endpoints.networks_of(cluster.me) - cluster.networks.keys()
@@ -88,19 +91,22 @@ async def keep_all(cluster: Cluster) -> None:
 
 
 def left_to_drain(tables: Tables) -> int:
-    """Count the local endpoints that a drain waits for: all but the host's own on Kubernetes networks."""
+    """Count the local endpoints that must be detached before this host is drained.
+
+    Endpoints that connect the host itself to a Kubernetes network do not count.
+    """
     own = (tables.endpoints[id_] for id_ in tables.attachments.hosts_own() if id_ in tables.endpoints)
     return len(tables.attachments) - sum(_is_permanent(tables, each.network) for each in own)
 
 
 def _is_permanent(tables: Tables, network_id: NetworkId) -> bool:
-    """Return whether this host needs its own endpoint on a network even without other endpoints there."""
+    """Return whether this host keeps its --host-access endpoint on a network even without containers."""
     network = tables.networks.get(network_id)
     return network is not None and is_kubernetes(network) and not network.removing
 
 
 def _may_be_adopted(cluster: Cluster, network_id: NetworkId) -> bool:
-    """Return whether the kernel may still hold the host's endpoint from before a state loss (adopt.py)."""
+    """Return whether the kernel may have a --host-access device whose records were lost (adopt.py)."""
     return (
         not cluster.ready
         or any(each.network == network_id for each in cluster.part(Adoption).waiting.values())
@@ -109,7 +115,7 @@ def _may_be_adopted(cluster: Cluster, network_id: NetworkId) -> bool:
 
 
 async def _rename(cluster: Cluster, network: Item, id_: EndpointId) -> None:
-    """Update the name of the host's device in its records, if an earlier version named it differently.
+    """Write the current name of the --host-access device to records that an earlier version created.
 
     The reconciler then renames the device.
     """
@@ -123,7 +129,10 @@ async def _rename(cluster: Cluster, network: Item, id_: EndpointId) -> None:
 
 
 def _here(cluster: Cluster, network_id: bytes) -> tuple[EndpointId | None, bool]:
-    """Return the host's own endpoint on a network, and whether any other exists here or is being attached."""
+    """Return this host's --host-access endpoint on a network, or None, and a flag.
+
+    The flag is true if another local endpoint of the network exists or is being attached.
+    """
     here = cluster.endpoints.at(network_id, cluster.me)
     mine = next(iter(here & cluster.attachments.hosts_own()), None)
     others = any(id_ != mine and id_ in cluster.attachments for id_ in here)
@@ -131,7 +140,7 @@ def _here(cluster: Cluster, network_id: bytes) -> tuple[EndpointId | None, bool]
 
 
 def own_name(tables: Tables) -> str:
-    """Return the name of the host's own endpoints."""
+    """Return the name that this host's --host-access endpoints get, which is based on the host's name."""
     return _UNFIT.sub("-", tables.bare_name(tables.me))
 
 
@@ -141,7 +150,7 @@ def _device(network: Item) -> str:
 
 
 async def _create(cluster: Cluster, network: Item) -> None:
-    """Allocate an address for the host and write its endpoint. The reconciler creates the device."""
+    """Allocate an address and record this host's --host-access endpoint. The reconciler adds the device."""
     to = Recipient(cluster, network, Layout.of(network), fresh_endpoint_id(cluster))
     if networks.facts(network).driver not in LAN_DRIVERS:
         await _write(to, await per_family.allot(to))

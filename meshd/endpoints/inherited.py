@@ -27,14 +27,14 @@ def applied(endpoint: Endpoint, network: Network, parent: Parent) -> Endpoint:
 
 
 def next_hops(network: Network, parent: Parent) -> tuple[str, ...]:
-    """Return the parent's addresses that other hosts may use as gateways to its endpoints."""
+    """Return the parent interface's addresses through which other hosts may route to endpoints on it."""
     usable = parent.stable if is_routed(network) else ()
     v4, v6 = ([text for text in usable if (":" in text) == is_v6] for is_v6 in (False, True))
     return (*v4[:NEXT_HOPS_PER_FAMILY], *v6[:NEXT_HOPS_PER_FAMILY])
 
 
 async def refresh_all(cluster: Cluster) -> None:
-    """Call ``refresh`` for all local endpoints that use their parent interface's MAC."""
+    """Update the records of all local endpoints that inherit their parent interface's MAC and addresses."""
     for network_id in [*cluster.endpoints.networks_of(cluster.me)]:
         network = cluster.networks.get(network_id)
         if network is not None and shares_parents_mac(network):
@@ -56,6 +56,6 @@ async def refresh(cluster: Cluster, endpoint_ids: Iterable[EndpointId]) -> None:
         if name not in parents:
             parents[name] = await cluster.reconciler.in_kernel_thread(cluster.kernel.lan.parent, name)
         if parents[name].missing or attachment.parent_index not in (0, parents[name].index):
-            continue  # the device was deleted with its parent
+            continue  # the endpoint's device was deleted together with its parent interface
         with suppress(NotFound):  # the endpoint was detached meanwhile
             await amend.update(cluster, id_, partial(applied, network=network, parent=parents[name]))

@@ -57,7 +57,7 @@ _prefix = functools.lru_cache(NETWORKS_KEPT)(ip_network)
 
 
 def routes_inside(network: Network, endpoint: Endpoint) -> list[RouteShape]:
-    """Return the on-link routes: to the network's other subnets, and to the name server.
+    """Return a container's on-link routes: to its network's other subnets, and to meshd's name server.
 
     The name server needs a route only if the network provides no default route.
     """
@@ -101,7 +101,10 @@ def link_local_address(network: Network, endpoint: Endpoint) -> str:
 
 
 def _outward(network: Network, endpoint: Endpoint) -> list[RouteShape]:
-    """Return a network's default routes, ignoring default-route=no. ipvlan l3 and l3s have no gateway."""
+    """Return a container's default routes through a network, even if the network has default-route=no.
+
+    An internal network has none. In ipvlan modes l3 and l3s, the routes have no gateway.
+    """
     if network.internal:
         return []
     if network.driver in LAN_DRIVERS and mode_of(network) in ROUTED_MODES:
@@ -116,6 +119,6 @@ def _outward(network: Network, endpoint: Endpoint) -> list[RouteShape]:
 
 
 def gateways_of(network: Network, endpoint: Endpoint) -> Iterator[tuple[int, str | None]]:
-    """Yield the gateways of a network, each with its family."""
+    """Yield (IP version, gateway) for each of an endpoint's default routes. The gateway may be None."""
     for route in _outward(network, endpoint):
         yield 6 if ":" in (route.via or route.dst) else 4, route.via

@@ -21,7 +21,7 @@ IPV6_OFF_HINT = (
 
 
 def refusals(cluster: Cluster, network: Item, attachment: Attachment) -> Iterator[tuple[ops.Op, KernelError]]:
-    """Yield the failed kernel operations that affect a local endpoint's devices or firewall elements."""
+    """Yield the failed kernel operations that affect a local endpoint's devices or nftables set elements."""
     failures = cluster.reconciler.failures()
     if not failures:
         return
@@ -36,7 +36,7 @@ def refusals(cluster: Cluster, network: Item, attachment: Attachment) -> Iterato
 
 
 def device_of(op: ops.Op) -> str | None:
-    """Return the device whose setup ``op`` is part of: its creation, an address or a local FDB entry.
+    """Return the device's name if ``op`` sets up a device, an address or a local endpoint's FDB entry.
 
     Returns None for other operations, whose failure does not fail an attach. For example, a rejected FDB
     entry for a remote host is retried, and `meshctl diff` shows it.

@@ -59,7 +59,7 @@ class ChosenParent(msgspec.Struct, frozen=True):
 
 @asynccontextmanager
 async def place(cluster: Cluster, network: Item, wanted_mac: bytes | None) -> AsyncIterator[ChosenParent]:
-    """Find and check the parent interface, and keep it from being deleted during the attach.
+    """Find and check a new endpoint's parent interface. meshd does not delete it during the attach.
 
     Raises BadRequest, Conflict, Unavailable or KernelError.
     """
@@ -107,7 +107,8 @@ async def _parent(cluster: Cluster, network: Item) -> Parent:
         ]
         try:
             parents.check(ParentRequest(facts, parent, others, network.id in using))
-        except Conflict as error:  # list the parent's endpoints, so that reclaim.py can release any dead ones
+        # Name the parent's endpoints, so that those of dead containers get released.
+        except Conflict as error:
             there = cluster.attachments.on(parent.name) - lost
             raise InUse(error.what, error.hint, there) from None
     except BaseException:
@@ -194,7 +195,7 @@ async def users(cluster: Cluster, parent: str) -> list[str]:
 
 
 async def _users(cluster: Cluster, parent: str, but: Set[EndpointId] = frozenset()) -> dict[bytes, Network]:
-    """Return the networks that have local endpoints on a parent, ignoring the endpoints in ``but``."""
+    """Return the networks that have local endpoints on a parent interface, ignoring those in ``but``."""
     noted, unnoted = cluster.attachments.on(parent), cluster.attachments.on("")
     found: dict[bytes, Network] = {}
     for network_id in cluster.endpoints.networks_of(cluster.me):
@@ -212,8 +213,9 @@ async def _users(cluster: Cluster, parent: str, but: Set[EndpointId] = frozenset
 async def claim(to: Recipient, wanted: tuple[bytes, ...], parent: Parent, *, alone: bool = False) -> Allotted:
     """Reserve addresses for an endpoint, after probing that no other device on the LAN uses them.
 
-    An address that is in use is skipped, and not tried again during the reuse delay. Raises Conflict with the
-    other device's MAC if that address was requested, and KernelError if the LAN cannot be probed.
+    If another device has an address from ``wanted``, this raises Conflict with that device's MAC. Any other
+    address that is in use is skipped, and not tried again during the reuse delay. Raises KernelError if the
+    LAN cannot be probed.
     """
     cluster, network, endpoint = to.cluster, to.network, to.endpoint
     passed_over: list[EndpointId] = []
@@ -281,7 +283,10 @@ def _any(here: Set[EndpointId], there: Set[EndpointId], but: Set[EndpointId]) ->
 
 
 async def _named_or_default(cluster: Cluster, network: Network) -> str:
-    """Return the parent for an old attachment that does not name one: the network's, or else the default."""
+    """Return the name of a network's configured parent interface, or else of this host's default parent.
+
+    This is needed for attachments from earlier versions, which did not record the parent.
+    """
     try:
         return parent_of(network) or (await _read(cluster, None)).name
     except MeshdError:

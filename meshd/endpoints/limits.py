@@ -43,7 +43,7 @@ def check_ports(tables: Tables, network: NetworkId, name: str, driver: str) -> N
 
 
 def neighbours_needed(tables: Tables) -> dict[int, int]:
-    """Count the neighbour entries this host may have to learn, by family: peers and local endpoints."""
+    """Count, by IP family, the neighbour entries needed for other hosts and for local endpoints."""
     needed = Counter(len(facts.vtep) for host, facts in tables.hosts.items() if host != tables.me)
     for endpoint in tables.attachments:
         found = tables.endpoints.get(endpoint)
@@ -83,11 +83,12 @@ class NeighbourWatch:
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
-        self._before: dict[int, NeighLimit] = {}  # at the first check, or when the limit was last raised
-        self._limits: dict[int, NeighLimit] = {}  # at the previous check
+        # The kernel's limits and overflow counters at the first check, or when a limit was last raised.
+        self._before: dict[int, NeighLimit] = {}
+        self._limits: dict[int, NeighLimit] = {}  # the kernel's limits at the previous check
 
     async def check(self) -> None:
-        """Raise or clear the alarm. Call periodically."""
+        """Raise or clear the alarm about too small neighbour tables. Call periodically."""
         cluster = self._cluster
         limits = await cluster.reconciler.in_kernel_thread(cluster.kernel.neighbour_limits)
         for family, limit in limits.items():

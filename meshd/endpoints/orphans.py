@@ -28,7 +28,9 @@ class Orphans:
         self._told: set[EndpointId] = set()
 
     async def look(self, cluster: Cluster) -> Alarm | None:
-        """Release or report orphaned endpoints, and return an alarm if any are left.
+        """Check the endpoints whose parent interface is gone, and return an alarm if any remain.
+
+        Such an endpoint is released if its namespace is gone too, and is otherwise reported.
 
         Raises Unavailable on a disk error.
         """

@@ -47,7 +47,7 @@ class _Wait(NamedTuple):
 
     awaited: RowsTold  # the expected acknowledgement
     silent: set[HostId]  # the hosts that have not acknowledged the endpoint yet
-    over: trio.Event  # set when all hosts have acknowledged it
+    over: trio.Event  # set when all hosts have acknowledged the endpoint
 
 
 class Propagation:
@@ -85,7 +85,10 @@ class Propagation:
         return sorted(silent)
 
     async def _ask(self, item: Item | None, hosts: set[HostId]) -> None:
-        """Ask each host to acknowledge the endpoint. Sending 1,000 without a pause would block for 40 ms."""
+        """Ask each host to acknowledge that it has programmed the endpoint ``item``.
+
+        This yields after each request, because sending 1,000 at once would block the event loop for 40 ms.
+        """
         if item is not None:
             for host in [*hosts]:
                 self._cluster.send(host, [News((item,)), RowsAsk(item.id, item.seq)])

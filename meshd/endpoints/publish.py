@@ -36,7 +36,7 @@ OTHER_PORT = "choose another host port, or detach that endpoint"
 
 
 class PortsInUse(Conflict):
-    """Sockets on this host are bound to ports that were to be published. ``inodes`` identifies them."""
+    """A port cannot be published because local sockets are bound to it. ``inodes`` lists those sockets."""
 
     def __init__(self, what: str, hint: str, inodes: Sequence[int]) -> None:
         super().__init__(what, hint)
@@ -44,7 +44,7 @@ class PortsInUse(Conflict):
 
 
 async def read(texts: Sequence[str]) -> tuple[Publication, ...]:
-    """Parse an endpoint's publications, yielding to the event loop in long lists. Raises BadRequest."""
+    """Parse --publish values, yielding to the event loop if there are many. Raises BadRequest."""
     check_count(len(texts))
     if len(texts) <= ARRAY_MAX:
         return parse_all(texts)
@@ -52,7 +52,7 @@ async def read(texts: Sequence[str]) -> tuple[Publication, ...]:
 
 
 async def _gathered(publications: Iterable[Publication]) -> tuple[Publication, ...]:
-    """Merge publications into ranges, yielding to the event loop between batches."""
+    """Merge adjacent published ports into ranges, yielding to the event loop between batches."""
     found: list[Publication] = []
     some = iter(publications)
     while ranges := joined(itertools.islice(some, READ_AT_ONCE)):
@@ -125,7 +125,7 @@ def _port(taken: Listener | ForeignPort) -> str:
 
 
 def _absent(cluster: Cluster, wanted: Iterable[Publication], local: Set[bytes]) -> tuple[str, ...]:
-    """Return warnings about addresses that this host does not have.
+    """Return a warning for each address that a port is to be published on, but that this host lacks.
 
     Publishing on such an address is allowed because it may appear later, as keepalived's virtual IPs do.
     Raises BadRequest for another host's address.
@@ -147,9 +147,9 @@ def _absent(cluster: Cluster, wanted: Iterable[Publication], local: Set[bytes]) 
 
 
 class Choice(NamedTuple):
-    """A request to publish one port on any host port in a range."""
+    """A request to publish one container port on any free host port in a range."""
 
-    wanted: Publication  # the publication, with the first host port of the range
+    wanted: Publication  # the port mapping to publish; its host port is the first one of the range
     last: int  # the last host port of the range
     anywhere: bool  # start at a random port, so that a recently released port is unlikely to be reused
 
@@ -157,11 +157,13 @@ class Choice(NamedTuple):
 async def choose(
     cluster: Cluster, wanted: Iterable[Choice], fixed: Iterable[Publication] = ()
 ) -> tuple[Publication, ...]:
-    """Choose free host ports, and return them together with ``fixed``, in the form that a record stores.
+    """Choose a free host port for each of ``wanted``, and return the endpoint's list of published ports.
 
-    If all ports of a range are taken, the first is returned anyway, so that ``reserved`` or ``check`` later
-    reports who holds it. For a Choice with ``anywhere`` set, Unavailable is raised instead. Also raises
-    BadRequest.
+    The list includes ``fixed``, the mappings whose host port is already given.
+
+    If all ports of a range are taken, the first is chosen anyway, so that the later conflict check reports
+    who holds it. But if the request was for a random port (``Choice.anywhere``), this raises Unavailable.
+    Raises BadRequest if there are too many ports.
     """
     ask = cluster.reconciler.in_kernel_thread
     others: dict[int, list[Listener | ForeignPort]] = {}
@@ -206,7 +208,7 @@ def _index(publications: Iterable[Publication]) -> PortIndex[None]:
 
 
 def _tunnel(cluster: Cluster) -> Listener:
-    """Return a stand-in listener on the VXLAN port, which must stay free even before an overlay is in use."""
+    """Return a dummy socket on the VXLAN UDP port, so that the port is never published, even if unused."""
     return Listener(PROTOCOLS["udp"], (4, 6), None, cluster.settings.vxlan.port, 0)
 
 

@@ -1,4 +1,4 @@
-"""Releases the endpoint of a dead container as soon as its port, address or MAC is requested.
+"""Releases the endpoint of a dead container when a request needs its published port, address or MAC.
 
 The request usually comes from the same service, restarted after being killed. Without such a request, a
 periodic job releases the endpoint after VANISHED_GRACE_S. If the conflicting endpoint is still being created,
@@ -71,7 +71,10 @@ async def gone(cluster: Cluster, holders: Iterable[EndpointId]) -> set[EndpointI
 
 
 def _is_left(cluster: Cluster, endpoint: EndpointId) -> bool:
-    """Return whether a runtime is done with the endpoint, or the process that was attaching it has exited."""
+    """Return whether nobody is still going to move the endpoint's device into a container.
+
+    That is so if the container runtime has finished with the endpoint, or the attaching process has exited.
+    """
     caller = cluster.locks.callers.get(endpoint)
     return endpoint in cluster.locks.left or (caller is not None and not _runs(caller))
 
@@ -82,5 +85,5 @@ def _runs(pid: int) -> bool:
     except ProcessLookupError:
         return False
     except PermissionError:
-        pass  # it exists, but belongs to another user
+        pass  # the process exists, but belongs to another user
     return True

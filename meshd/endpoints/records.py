@@ -9,13 +9,13 @@ from meshd.runtime.tables import Tables
 
 
 def item_of(tables: Tables, endpoint_id: EndpointId) -> Item | None:
-    """Return an endpoint's item or tombstone, whether cluster-wide or host-local."""
+    """Return an endpoint's record or tombstone, whether cluster-wide or host-local."""
     found = tables.store.get(Kind.ENDPOINT, endpoint_id)
     return found if found is not None else tables.store.get(Kind.LOCAL_ENDPOINT, endpoint_id)
 
 
 def own_item(tables: Tables, endpoint_id: EndpointId) -> Item | None:
-    """Return the item of a live endpoint of this host."""
+    """Return an endpoint's record, or None if the endpoint is deleted, unknown or on another host."""
     item = item_of(tables, endpoint_id)
     is_own = item is not None and isinstance(item.body, Endpoint) and item.body.host == tables.me
     return item if is_own else None
@@ -38,7 +38,7 @@ def first_item(cluster: Cluster, endpoint_id: EndpointId, endpoint: Endpoint, *,
 
 
 def following(cluster: Cluster, item: Item, body: Body, *, dead: bool = False) -> Item:
-    """Build the next version of one of this host's items.
+    """Build the next version of one of this host's records.
 
     ``version.incarnation`` stays the same, and is raised only when a new endpoint reuses the id. So the old
     endpoint's tombstone never outranks the new endpoint's record.

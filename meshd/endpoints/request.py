@@ -68,7 +68,7 @@ class AttachRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     published: tuple[Text, ...] = ()  # ports to publish; publish.read limits how many
     allow: Annotated[tuple[Text, ...], msgspec.Meta(max_length=16)] = ()
     cluster_search: bool = False  # whether the cluster's domain is first in the container's DNS search list
-    labels: dict[str, str] = {}  # services and policies select endpoints by them
+    labels: dict[str, str] = {}  # services and policies select endpoints by their labels
 
 
 class CheckedRequest(NamedTuple):
@@ -78,9 +78,10 @@ class CheckedRequest(NamedTuple):
     mac: bytes | None
     published: tuple[Publication, ...]
     allow: tuple[str, ...]
-    owner: str = ""  # the container runtime's key for the endpoint; "" for meshctl
+    owner: str = ""  # the string by which a container runtime identifies the endpoint; "" for meshctl
     caller: int = 0  # the process that will move the device into the container, or 0 if unknown
-    # Inodes of the sockets that the runtime has bound to reserve the published ports. They are no conflict.
+    # Inodes of the sockets that the runtime has bound to reserve the published ports. These sockets do not
+    # count as port conflicts.
     own_sockets: Set[int] = frozenset()
     reserved: Reserved | None = None  # set if Docker has reserved the requested addresses beforehand
     labels: Labels = ()

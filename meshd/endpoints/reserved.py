@@ -67,7 +67,7 @@ async def reserve(
 
 
 def _first(layout: Layout, subnet: Prefix) -> Layout:
-    """Return the layout without the subnets of the other IP family, and with ``subnet`` first in line."""
+    """Return a network's address layout with only the subnets of one IP family, starting with ``subnet``."""
     of_family = [s for s in layout.spaces if any(prefix.version == subnet.version for prefix in s.prefixes)]
     of_family.sort(key=lambda space: subnet not in space.prefixes)
     return msgspec.structs.replace(layout, spaces=tuple(of_family))
@@ -76,7 +76,9 @@ def _first(layout: Layout, subnet: Prefix) -> Layout:
 def _other_half(
     cluster: Cluster, network: NetworkId, subnet: Prefix, want: bytes | None, within: Prefix | None
 ) -> Reserved | None:
-    """Find the newest dual-stack reservation whose address in ``subnet``'s family Docker has yet to request.
+    """Find the newest dual-stack reservation from which Docker has so far requested only one address.
+
+    The address that Docker has not requested yet must be of the same IP family as ``subnet``.
 
     Docker handles a network's endpoints one at a time, so older matches are leftovers: Docker does not
     release an endpoint's first address if its second is refused.

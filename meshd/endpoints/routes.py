@@ -54,8 +54,8 @@ async def _attach(call: Call, body: AttachRequest) -> Made[AttachedShape]:
     there, using the response's `plumb` field. `meshctl attach` does both.
     """
     wanted = await check(body)
-    # Track the caller only if it waits in the namespace. Other callers may exit and leave the device to
-    # another process, so their exit does not mean that the endpoint is abandoned.
+    # Remember the calling process only if it waits in the container's namespace. Any other caller may exit
+    # and let another process move the device, so its exit does not mean that the endpoint is abandoned.
     if wanted.request.netns.pid:
         wanted = wanted._replace(caller=call.request.peer.pid)
     found = await reclaim_and_retry(call.cluster, lambda: attach(call.cluster, wanted))

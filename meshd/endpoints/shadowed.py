@@ -37,7 +37,7 @@ async def shadowed(cluster: Cluster) -> Alarm | None:
 
 
 def _before(tables: Tables, socket: Listener) -> Iterator[str]:
-    """Yield a description of each publication that takes a socket's traffic."""
+    """Yield a description of each published port that diverts a host socket's traffic to a container."""
     if socket.address == _LOOPBACK_V6:
         return  # ports are never published on ::1
     family = socket.families[0] if len(socket.families) == 1 else 0

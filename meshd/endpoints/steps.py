@@ -16,7 +16,7 @@ U32 = Annotated[int, msgspec.Meta(ge=0, le=METRIC_MAX)]
 
 
 class DefaultRoute(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A default route in a namespace's main table. ``version`` is the IP version."""
+    """A default route in a namespace's main routing table. ``version`` is the IP version."""
 
     version: Literal[4, 6]
     ifindex: U32
@@ -36,7 +36,10 @@ class NamespaceState(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class StepShape(msgspec.Struct, frozen=True):
-    """One step for meshctl. ``kind`` and ``data`` are internal, and may change with any version."""
+    """One step by which meshctl configures an interface.
+
+    ``kind`` and ``data`` are internal, and may change with any version.
+    """
 
     kind: str
     data: str
@@ -68,7 +71,10 @@ def steps_for(plumb: PlumbShape, state: NamespaceState) -> list[StepShape]:
 
 
 def steps_from_json(plumb: object, state: object) -> Any:
-    """Like ``steps_for``, on decoded JSON. meshctl calls this itself if an older daemon lacks that API."""
+    """Return the steps that configure an interface, with arguments and result as decoded JSON.
+
+    meshctl calls this function directly if the daemon is too old to return the steps through its API.
+    """
     steps = steps_for(msgspec.convert(plumb, PlumbShape), msgspec.convert(state, NamespaceState))
     return msgspec.to_builtins(steps)
 

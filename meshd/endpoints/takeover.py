@@ -32,15 +32,19 @@ async def take_over(cluster: Cluster, found: RunningEndpoint, record: Item | Non
     version = Version(before.version.incarnation + 1 if before else 0, 0, cluster.me)
     plugged = Item(Kind.ATTACHMENT, item.id, version, recovered.attachment(found, item.id, cluster.boot_id))
     await cluster.commit([plugged] if item is record else [item, plugged])
-    # The rebuilt record lacks Docker's ids, so Docker's DeleteEndpoint cannot name it. ``left`` makes
-    # abandoned.py release the endpoint once Docker has moved its device back to the host.
+    # The rebuilt record lacks Docker's ids, so Docker's DeleteEndpoint cannot name it. Instead, mark the
+    # endpoint so that abandoned.py releases it once Docker has moved its device back to the host.
     cluster.locks.left.add(item.id)
     cluster.part(Adoption).written.append(item.id)
     log.warning("endpoint taken over: its attachment was rebuilt from its device", endpoint=text_id(item.id))
 
 
 def _anew(cluster: Cluster, found: RunningEndpoint) -> Item | None:
-    """Build a record for an endpoint that no host knows, or return None if it may not keep its address."""
+    """Build a record for a running endpoint that no host knows.
+
+    Returns None if the endpoint has no address that its network could have assigned, or if its address is
+    taken.
+    """
     network, now = networks.by_id(cluster, found.network), cluster.wall_ms()
     body = recovered.endpoint(found, Layout.of(network), cluster.me, now)
     if body is None or any(who_has(cluster, network, ip) for ip in body.ips):

@@ -35,7 +35,7 @@ from meshd.swim.members import State
 
 LISTED_AT_ONCE = 250  # endpoints encoded between yields to the event loop; a batch takes 2 ms
 SORTED_AT_ONCE = 2000  # endpoints sorted before yielding
-RUNTIME_ID_AT = 2  # position of the id in Attachment.owner, which starts with RUNTIME/NETWORK/ID
+RUNTIME_ID_AT = 2  # position of ID in Attachment.owner, which starts with RUNTIME/NETWORK/ID
 
 
 class EndpointShape(msgspec.Struct, frozen=True):
@@ -96,7 +96,7 @@ class EndpointView:
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
         self._layouts: dict[NetworkId, Layout] = {}
-        self._networks: dict[NetworkId, tuple[str, str]] = {}  # name, id
+        self._networks: dict[NetworkId, tuple[str, str]] = {}  # each network's name, and its id as text
         # Cache of each host's name, its id as text, and the reason why its endpoints are stale, if any.
         self._hosts: dict[HostId, tuple[str, str, str]] = {}
         self._orphans = cluster.reconciler.orphans()
@@ -181,7 +181,7 @@ class EndpointView:
         )
 
     def _ways(self, found: Attached) -> Iterator[Way]:
-        """Yield the source routing for every address in the endpoint's namespace, its own first."""
+        """Yield the source routing for each address in a namespace, those of ``found`` first."""
         attachments, attachment = self._cluster.attachments, found.attachment
         there = attachments.within(attachment.boot_id, attachment.netns_cookie)
         ids = (found.id, *(other for other in there if other != found.id))

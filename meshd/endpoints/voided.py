@@ -19,7 +19,7 @@ class Voided:
         self.records: dict[EndpointId, Item] = {}
 
     def changed(self, change: Change) -> None:
-        """If a local endpoint's record has become void, reserve its address until ``revive`` is called."""
+        """If this host's floor has voided a local endpoint's record, keep the endpoint's address reserved."""
         cluster, item = self._cluster, change.before
         if change.item is not None or item is None or cluster.me in cluster.forgotten:
             return

@@ -27,9 +27,9 @@ async def adopt_networks(
 ) -> list[NetworkId]:
     """Write records for the networks and subnets in ``found`` that have none. Return the new networks' ids.
 
-    ``alone`` means that the cluster has no other hosts. Without it, only bridge networks are rebuilt: another
-    host may already own a cluster-wide network's addresses, which could then be assigned twice. Raises
-    Unavailable on a disk error.
+    ``alone`` means that the cluster has no other hosts. If it is false, only host-local ``bridge`` networks
+    are rebuilt, because another host may already own a cluster-wide network's addresses, which could then be
+    assigned twice. Raises Unavailable on a disk error.
     """
     mine = {id_: network for id_, network in found.items() if alone or network.driver == "bridge"}
     new = {
@@ -61,7 +61,7 @@ def _may_be_default(cluster: Cluster, network: Network) -> bool:
 
 
 async def _widen(cluster: Cluster, id_: NetworkId, found: Network) -> None:
-    """Add subnets that the kernel has but the record lacks. Only for networks that no other host knows."""
+    """Add to a network's record the subnets that only the kernel has. No other host may know the network."""
     has = {subnet.cidr for subnet in cluster.networks[id_].subnets}
     lacking = [subnet for subnet in found.subnets if subnet.cidr not in has]
     families = ([subnet for subnet in lacking if (":" in subnet.cidr) == six] for six in (False, True))
@@ -77,10 +77,10 @@ async def _widen(cluster: Cluster, id_: NetworkId, found: Network) -> None:
 
 
 async def give_name(cluster: Cluster, request: NetworkRequest) -> Item | None:
-    """Restore the name of a network that was rebuilt from the kernel, found by its subnet, and return it.
+    """Give the requested name to a network whose record was rebuilt from the kernel, and return the network.
 
-    Returns None if there is no such network. Raises BadRequest, Conflict listing the differences from the
-    request, or Unavailable on a disk error.
+    The network is found by a subnet in the request. Returns None if no nameless network has such a subnet.
+    Raises BadRequest, Conflict listing the differences from the request, or Unavailable on a disk error.
     """
     async with cluster.locks.planning:
         for id_ in networks.nameless(cluster):

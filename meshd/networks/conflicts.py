@@ -20,7 +20,7 @@ class ConflictWatch:
         self._compared: dict[NetworkId, Network] = {}
 
     def check(self) -> None:
-        """Raise or clear the alarms. Call periodically."""
+        """Raise or clear the alarms about networks that share a VNI or addresses. Call periodically."""
         cluster = self._cluster
         if self._compared == cluster.networks:
             return

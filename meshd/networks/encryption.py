@@ -29,7 +29,7 @@ TUNNEL_DOWN = AlarmKind("tunnel-down")
 
 
 def trouble(cluster: Cluster, network: Network) -> KernelError | None:
-    """Return the tunnel error that keeps a network's packets from leaving this host, if any."""
+    """Return the WireGuard error that keeps an encrypted network's packets from leaving this host, if any."""
     return cluster.reconciler.tunnels.trouble if is_encrypted(network) else None
 
 
@@ -40,7 +40,7 @@ def in_use(cluster: Cluster) -> bool:
 
 
 def missing_barriers(cluster: Cluster) -> list[Alarm]:
-    """Return an alarm for each missing barrier: the routing and firewall rules that stop cleartext leaks."""
+    """Return alarms if the routes or firewall rules that stop cleartext leaks are missing or unverifiable."""
     reconciler = cluster.reconciler
     faults: dict[str, tuple[str, str]] = {}
     if fault := reconciler.tunnels.barrier_fault:

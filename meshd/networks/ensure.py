@@ -19,7 +19,8 @@ from meshd.state.networks.request import BUILTIN_NAMES, NetworkRequest
 
 # How long to wait for news that another host created a network of the same name. Gossip takes a few ms.
 TWIN_S = 0.1
-# Wait TWIN_S for a duplicate only if the network is younger than this. The margin allows for clock skew.
+# Only for a network younger than this does meshd wait for news of another one with the same name. The value
+# is generous, to allow for clock skew.
 YOUNG_MS = 60_000
 
 NO_BRIDGE = AlarmKind("no-bridge", check="networks")
@@ -64,7 +65,10 @@ def _may_have_duplicates(cluster: Cluster, there: Item) -> bool:
 
 
 async def _gave_way(cluster: Cluster, made: Item) -> bool:
-    """Remove our new network in favour of another host's of the same name. Return False if ours is in use."""
+    """Remove the network ``made``, because another host created one of the same name at the same time.
+
+    Returns False, and removes nothing, if ``made`` already has endpoints.
+    """
     try:
         await remove_network(cluster, made.id.hex())
     except Conflict:
@@ -82,8 +86,8 @@ def _named(tables: Tables, name: str) -> Item | None:
 async def ensure_bridge(cluster: Cluster) -> None:
     """Create the default bridge network if it is missing.
 
-    If the pool has no free prefix (for example, the host routes all of it), only raise an alarm: everything
-    else still works, and a prefix may become free later.
+    If the address pool has no free subnet (for example, because the host has routes to all of it), this only
+    raises an alarm. Everything else still works, and a prefix may become free later.
     """
     try:
         await networks.ensure_default_bridge(cluster)

@@ -23,14 +23,14 @@ def news(item: Item) -> News:
 
 
 class Refusal(Unavailable):
-    """An owner has answered a request for addresses, and granted none."""
+    """The host that owns some addresses has refused to transfer them to this host."""
 
     def __init__(self, name: str, why: str) -> None:
         super().__init__(f"host {name} refuses to transfer addresses: {why}")
 
 
 class GrantRequests:
-    """Tracks this host's pending requests. There is one per daemon."""
+    """Tracks this host's requests for address blocks and subnets. There is one per daemon."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
@@ -49,7 +49,10 @@ class GrantRequests:
         near: int = 0,
         proof: Sequence[Item] = (),
     ) -> list[Item]:
-        """Ask ``owner`` for the block at index ``exact_start``, or for any in the subnet of index ``near``.
+        """Ask the host ``owner`` for a block of addresses.
+
+        Addresses are given by their number within the network. The block must start at ``exact_start``. If
+        that is None, any block will do that is in the same subnet as the address ``near``.
 
         ``proof`` holds the grants that gave the block to ``owner``, which may not have received them yet.
 
@@ -71,7 +74,7 @@ class GrantRequests:
     async def subnet(
         self, creator: HostId, network: NetworkId, subnets: Sequence[str], gateways: Sequence[str]
     ) -> list[Item]:
-        """Ask the network's creator to add subnets, and return the grant that adds them once committed.
+        """Ask the host that created a network to add subnets. Commit and return the grant that adds them.
 
         Raises Conflict with the creator's reason if it refuses, and Unavailable if it does not answer.
         """
@@ -114,8 +117,9 @@ class GrantRequests:
         refused: Callable[[str], MeshdError],
         along: Sequence[Message] = (),
     ) -> list[Item]:
-        """Send a request with a fresh id, after the messages in ``along``. Commit and return the grants.
+        """Ask ``host`` for an address block or subnets, then commit and return the grants in its answer.
 
+        ``ask`` builds the request from a request id, and the messages in ``along`` are sent ahead of it.
         Raises ``silent`` on a timeout, and ``refused(reason)`` if the host refuses.
         """
         request = int.from_bytes(self._cluster.entropy(7), "big")

@@ -38,7 +38,7 @@ UNMANAGED = {
         "meshctl run host -- COMMAND starts a process in it; to attach a namespace, name another network",
     ),
 }
-"""Networks that exist only as names, with the error and hint for an attempt to attach to them."""
+"""The networks that have no record, each with the error and hint for an attempt to attach to it."""
 NO_NETWORK: NetworkId = b""
 LATER = "a later version of meshd may have created it: use a host that runs that version"
 NAME_AGAIN = (
@@ -50,7 +50,8 @@ NAMELESS_MAX = 4  # networks listed in one error message
 def live(tables: Tables) -> list[Item]:
     """Return all live networks, cluster-wide and local, including their added subnets.
 
-    Networks that this version cannot read are left out (``unreadable`` in state/networks/request.py).
+    Networks whose records only a newer meshd understands are left out (``unreadable`` in
+    state/networks/request.py).
     """
     items = (item for kind in KINDS for item in tables.store.live(kind))
     return [known(tables, item) for item in items if item.id in tables.networks]
@@ -98,7 +99,7 @@ def nameless(tables: Tables) -> list[NetworkId]:
 
 
 def _unreadable(tables: Tables, name_or_id: str) -> Item | None:
-    """Find a live network that this version cannot read."""
+    """Find a live network whose record only a newer version of meshd understands."""
     ids = tables.claims.keys() - tables.networks.keys()
     items = (item for kind in KINDS for id_ in ids if (item := tables.store.get(kind, id_)) is not None)
     return next((item for item in items if name_or_id in (facts(item).name, text_id(item.id))), None)
@@ -131,7 +132,7 @@ def by_id(tables: Tables, network_id: NetworkId) -> Item:
 
 
 def facts(item: Item) -> Network:
-    """Return a live network item's body."""
+    """Return the settings in a live network's record."""
     if not isinstance(item.body, Network):
         raise TypeError("not a live network item")
     return item.body
@@ -143,9 +144,10 @@ def mtu(cluster: Cluster, network: Item) -> int:
 
 
 def check_takes_endpoints(cluster: Cluster, facts: Network) -> None:
-    """Reject a new endpoint if the network is being removed, allocation is stopped or the host is draining.
+    """Raise an error if a network cannot take a new endpoint on this host.
 
-    Raises Conflict, Unavailable.
+    Raises Conflict if the network is being removed. Raises Unavailable if this host is draining, or has
+    stopped allocating addresses.
     """
     if facts.removing:
         raise Conflict(f"network {facts.name} is being removed", "choose another network")
@@ -166,13 +168,16 @@ def is_local(item: Item) -> bool:
 
 
 def book_for(tables: Tables, item: Item, layout: Layout) -> GrantBook:
-    """Return a network's table of grants. In a host-local network, this host owns every address."""
+    """Return the grants that say who owns a network's addresses.
+
+    On a host-local network, this host owns every address.
+    """
     return _all_mine(item.id, layout.end, tables.me) if is_local(item) else tables.grants
 
 
 @functools.lru_cache(NETWORKS_KEPT)
 def _all_mine(network: NetworkId, end: int, me: HostId) -> GrantBook:
-    """Return a table of grants that gives this host all indices up to ``end``. Cached: do not modify it."""
+    """Return grants that give this host all of a network's addresses. Do not modify the cached result."""
     book = GrantBook()
     book.add(genesis(network, end, me, ()))
     return book
@@ -188,7 +193,7 @@ def blocks(tables: Tables, item: Item) -> list[BlockView]:
 async def create_network(
     cluster: Cluster, request: NetworkRequest, *, builtin: bool = False, network_id: NetworkId | None = None
 ) -> Item:
-    """Create a network and, unless it is local, the grants of its address space.
+    """Create a network and, unless it is host-local, the grants that share its addresses among the hosts.
 
     Raises BadRequest, Conflict or Unavailable, with nothing changed.
     """
@@ -205,7 +210,9 @@ async def create_network(
 async def planned(
     cluster: Cluster, request: NetworkRequest, network_id: NetworkId, claims: Claims, *, builtin: bool = False
 ) -> Network:
-    """Validate a new network against this host and the networks in ``claims``, without creating it.
+    """Validate a request for a new network, and return the network's settings without creating it.
+
+    ``claims`` holds the existing networks, with which the new one must not conflict.
 
     Raises BadRequest, Conflict, Unavailable.
     """
@@ -244,7 +251,7 @@ def first_records(cluster: Cluster, network_id: NetworkId, network: Network) -> 
 
 
 def relied_on(cluster: Cluster) -> list[HostId]:
-    """Return the hosts that may receive blocks or become successors: live hosts that are not suspect.
+    """Return the live hosts that may be given address blocks, or be named to inherit a forgotten host's.
 
     Suspect hosts are left out because they may just have died, and blocks granted to them would be unusable
     until they return. But if all other hosts are suspect, this host is probably the one that is cut off, so

@@ -29,12 +29,16 @@ async def unheard(cluster: Cluster) -> list[Member]:
 
 
 async def unchecked(cluster: Cluster) -> list[Member]:
-    """Return the hosts that this host must reach to rule out that its state is an old backup, if any."""
+    """Return the hosts that must still answer to show that this host's state is not from an old backup."""
     return await _wait(cluster, cluster.node.freshness.waiting_for)
 
 
 async def check_fresh(cluster: Cluster) -> None:
-    """Raise Unavailable if this host's state may be a backup, so that it must not give addresses away."""
+    """Raise Unavailable if this host's state may have been restored from an old backup.
+
+    Call this before giving addresses to another host, because outdated state could lead to granting them
+    twice.
+    """
     if missing := names(cluster, await unchecked(cluster)):
         # Put the advice in the message: a peer that asked for addresses receives the message but no hint.
         raise Unavailable(
@@ -55,7 +59,7 @@ async def _wait(cluster: Cluster, missing: Callable[[float], list[Member]]) -> l
 
 
 def absent(cluster: Cluster) -> list[str]:
-    """Return the names of the failed members, which block every takeover of a forgotten host's addresses."""
+    """Return the names of failed members, which prevent taking over any forgotten host's addresses."""
     return names(cluster, (member for member in cluster.node.others() if member.state == State.FAILED))
 
 

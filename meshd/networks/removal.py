@@ -5,8 +5,9 @@ higher version, marked ``removing``, so that the network accepts no new endpoint
 network's last endpoint disappear then writes a new tombstone. The restored record and the tombstones are
 computed from the records that they replace, so hosts that act concurrently write identical ones.
 
-The hosts' own endpoints on a Kubernetes network do not count as users: each host releases its endpoint when
-it learns of the removal (endpoints/hostaccess.py), so a host that is down does not block the removal.
+The endpoints that connect the hosts themselves to a Kubernetes network do not prevent its removal. Each host
+releases its endpoint when it learns of the removal (endpoints/hostaccess.py), so a host that is down does not
+block the removal.
 """
 
 from collections import Counter
@@ -79,7 +80,7 @@ def _tombstone(item: Item) -> Item:
 async def keep_if_in_use(cluster: Cluster, before: Item) -> bool:
     """Restore a removed network as ``removing`` if this host has an endpoint on it. Return True if it did.
 
-    Call when a tombstone has replaced the live item ``before``.
+    Call when a tombstone has replaced the network's live record ``before``.
     """
     now = cluster.store.get(before.kind, before.id)
     if now is None or not now.dead or not isinstance(before.body, Network):
@@ -99,7 +100,7 @@ async def keep_if_in_use(cluster: Cluster, before: Item) -> bool:
 
 
 async def on_endpoint_gone(cluster: Cluster, network: NetworkId) -> None:
-    """Remove a ``removing`` network that has no endpoints left. Call when one of its endpoints is deleted."""
+    """Finish a network's pending removal if no endpoints are left. Call when an endpoint is deleted."""
     for item in (cluster.store.get(kind, network) for kind in networks.KINDS):
         removing = item is not None and isinstance(item.body, Network) and item.body.removing
         if item is not None and removing and not cluster.endpoints.users(network):
@@ -116,6 +117,6 @@ async def _follow_up(cluster: Cluster, item: Item) -> None:
 
 
 async def finish_removals(cluster: Cluster) -> None:
-    """Remove all ``removing`` networks that have no endpoints left. Call periodically."""
+    """Finish the pending removal of every network that has no endpoints left. Call periodically."""
     for id_ in [id_ for id_, network in cluster.networks.items() if network.removing]:
         await on_endpoint_gone(cluster, id_)

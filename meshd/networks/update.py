@@ -93,7 +93,10 @@ def _labels(network: Network, wanted: NetworkUpdate) -> dict[str, str]:
 
 
 UPDATES_TIMED_MAX = ROUND - 2**20
-"""The cap on the Unix time that serves as a network's update count, which must stay well below ROUND."""
+"""The highest Unix time that is used as the update count in a network record's version.
+
+The count must stay well below ROUND, because the higher bits of the version count removals.
+"""
 
 
 def changed(cluster: Cluster, item: Item, **fields: object) -> Item:
@@ -119,10 +122,10 @@ def _stored(tables: Tables, item: Item) -> Item:
 async def add(
     cluster: Cluster, item: Item, prefixes: list[Prefix], gateways: tuple[str, ...], *, alone: bool = False
 ) -> None:
-    """Add subnets to a network, or ask its creator to. An invalid request is rejected without asking.
+    """Add subnets to a network, or ask the host that created the network to add them.
 
-    ``alone`` means that no other host knows the network, so subnets are added even if this host's state may
-    be outdated.
+    An invalid request is rejected without asking that host. ``alone`` means that no other host knows the
+    network, so subnets are added even if this host's state may be outdated.
     """
     if networks.is_local(item):
         async with cluster.locks.planning:
@@ -142,7 +145,10 @@ async def add(
 
 
 def reachable_opener(cluster: Cluster, item: Item) -> HostId:
-    """Return the host that adds subnets to a cluster-wide network. Raises Conflict, Unavailable."""
+    """Return the one host that may add subnets to a cluster-wide network.
+
+    Raises Unavailable if that host is not known yet or not alive, and Conflict if no such host is left.
+    """
     last, network = cluster.grants.last_root(item.id), networks.facts(item).name
     if last is None:
         what = f"this host does not know yet which host created network {network}"

@@ -13,7 +13,7 @@ from meshd.state.networks.encrypted import is_encrypted
 
 
 async def taken(cluster: Cluster, *, encrypted: bool) -> dict[int, str]:
-    """Return the VNIs that other software's devices use on meshd's VXLAN port, each with a description.
+    """Return the VNIs that other software's devices use on meshd's VXLAN UDP port, with descriptions.
 
     With ``encrypted``, look at IPv6 VXLAN devices, as encrypted networks always use IPv6. Raises KernelError.
     """
@@ -29,10 +29,13 @@ async def _at_our_port(cluster: Cluster, *, encrypted: bool) -> list[ForeignVxla
 
 
 async def explain(cluster: Cluster, network: Network, error: KernelError) -> Conflict | KernelError:
-    """Return an error naming the conflict behind a rejected VXLAN device, or ``error`` if there is none."""
+    """Explain why the kernel refused a network's VXLAN device, if another device or program is the cause.
+
+    Returns a Conflict that names the cause, or else ``error`` unchanged.
+    """
     port, encrypted = cluster.settings.vxlan.port, is_encrypted(network)
     if error.hint:
-        return error  # the error already explains that a foreign device has the same name
+        return error  # the error already explains that another program's device has the same name
     if error.errno == errno.EEXIST:
         here = filter(None, map(cluster.networks.get, cluster.endpoints.networks_of(cluster.me)))
         rivals = [one.name for one in here if one.vni == network.vni and one != network]

@@ -51,20 +51,20 @@ locked ports and accepts such frames.
 """
 
 VXLAN_PORT_FOR_ALL = objects.Port(learning=False, flood=False, neigh_suppress=True, locked=True)
-"""The VXLAN port's flags on a network with ``--broadcast``.
+"""The flags of the VXLAN device's bridge port on a network with ``--broadcast``.
 
 Broadcast and multicast frames are forwarded. Unknown unicast, and ARP that the bridge can answer, are not.
 """
 
 VXLAN_PORT_WITH_VIPS = objects.Port(learning=False, flood=False, neigh_suppress=False, locked=True)
-"""The VXLAN port's flags on a network with virtual addresses, which move between endpoints.
+"""The flags of the VXLAN device's bridge port if the network has virtual (floating) IP addresses.
 
 Every container must see gratuitous ARP, which the kernel does not forward to a port with neigh_suppress
 (br_do_proxy_suppress_arp).
 """
 
 SERVICES_PORT = objects.Port(mcast_flood=False, bcast_flood=False, neigh_suppress=True)
-"""The flags of the dummy port that makes a ``bridge`` network answer ARP for its services (served.py)."""
+"""The flags of the dummy bridge port that lets a ``bridge`` network answer ARP for services (served.py)."""
 
 LINK_LOCAL_PREFIX = 64
 """The prefix length of a link-local address (RFC 4291).
@@ -105,7 +105,7 @@ def members_of_each(view: View, networks: Iterable[NetworkId]) -> dict[NetworkId
 
 
 def merged(view: View, parts: Mapping[NetworkId, Part]) -> objects.Kernel:
-    """Merge the networks' parts into one Kernel and add the firewall."""
+    """Merge the desired objects of all networks into one Kernel, and add the nftables rules."""
     text = firewall_text(view, parts)
     whole = objects.Kernel(firewall=text)
     if text:
@@ -130,7 +130,7 @@ def firewall_text(view: View, parts: Mapping[NetworkId, Part]) -> str:
 
 
 def member_elements(view: View) -> Elements:
-    """Return the set elements that accept VXLAN packets from all known hosts, even failed ones."""
+    """Return the nftables set elements that accept VXLAN packets from all known hosts, even failed ones."""
     return firewall.member_elements(facts.vtep for facts in view.hosts.values())
 
 
@@ -208,7 +208,7 @@ def network_part(view: View, network_id: NetworkId, members: Members) -> Part:
 
 
 def _services(part: Part, view: View, network: Network) -> None:
-    """Add the entries that let the bridge answer ARP for the services' addresses (plan/served.py)."""
+    """Add the FDB and neighbour entries from which the bridge answers ARP for services (plan/served.py)."""
     for id_, service in view.services.items():
         if service.network == part.id:
             add_service(part, id_, service)
@@ -223,7 +223,7 @@ def _services(part: Part, view: View, network: Network) -> None:
 
 
 def _unknown(view: View, network_id: NetworkId, local: Iterable[EndpointId], why: str) -> Part:
-    """Return the Part of a network that cannot be programmed: its record, or this host's, is missing.
+    """Return the desired state of a network if the network's record or this host's record is missing.
 
     The network is reported, and its existing kernel objects are kept (changes/kernelcache.py).
     """
@@ -237,7 +237,7 @@ def _unknown(view: View, network_id: NetworkId, local: Iterable[EndpointId], why
 
 
 def _container_devices(part: Part, view: View, local: Iterable[EndpointId], network: Network) -> None:
-    """Add the devices of a macvlan or ipvlan network: one per local endpoint, including the host's own."""
+    """Add the devices of a macvlan or ipvlan network: one per local endpoint, including --host-access."""
     for id_ in local:
         add_local(part, id_, view.endpoints[id_])
         attachment = view.attachments.get(id_)
@@ -252,7 +252,7 @@ def _container_devices(part: Part, view: View, local: Iterable[EndpointId], netw
 def _shim(
     part: Part, view: View, network: Network, id_: EndpointId, parent: str, others: Iterable[Endpoint]
 ) -> None:
-    """Add the host's own macvlan or ipvlan device.
+    """Add the macvlan or ipvlan device that connects the host itself to a network (--host-access).
 
     Through the parent interface, the host reaches the LAN but not the endpoints on that parent. So the host
     gets a route to each of those endpoints through this device.
@@ -294,9 +294,9 @@ def _addresses(device: str, mac: bytes, held: Mapping[bytes, int]) -> dict[objec
 def devices(view: View, part: Part, network: Network) -> objects.Kernel:
     """Return a network's bridge, its gateway addresses and, for an overlay, its VXLAN device.
 
-    With --host-access, the routes to the subnets use the host's own device instead of the bridge. A packet
-    sent through the bridge would have the gateway address as its source. Every host has that address, so a
-    remote container's reply would go to the container's own host.
+    With --host-access, the routes to the subnets use the host's veth on the network instead of the bridge. A
+    packet sent through the bridge would have the gateway address as its source. Every host has that address,
+    so a remote container's reply would go to the container's own host.
     """
     kernel, network_id, host = objects.Kernel(), part.id, bool(part.own)
     alias, mtu = names.alias(view.cluster, network_id), network_mtu(view, network)
@@ -347,7 +347,7 @@ def _tunnel_port(network: Network) -> objects.Port:
 
 
 def add_end(part: Part, view: View, id_: EndpointId, endpoint: Endpoint, network: Network) -> objects.Kernel:
-    """Add a local endpoint's kernel objects to ``part.ends``, and return them."""
+    """Compute a local endpoint's kernel objects, store them in ``part.ends``, and return them."""
     part.ends[id_] = end = host_end(view, id_, endpoint, network)
     attachment = view.attachments.get(id_)
     if attachment is not None and attachment.netns_cookie == HOST_NETNS:
@@ -358,7 +358,7 @@ def add_end(part: Part, view: View, id_: EndpointId, endpoint: Endpoint, network
 
 
 def host_end(view: View, id_: EndpointId, endpoint: Endpoint, network: Network) -> objects.Kernel:
-    """Return the host end of an endpoint's veth pair, its firewall elements and its static FDB entry.
+    """Return the host end of an endpoint's veth pair, its nftables set elements and its static FDB entry.
 
     Without the FDB entry, other containers would see the frames sent to this endpoint.
     """
@@ -369,9 +369,9 @@ def host_end(view: View, id_: EndpointId, endpoint: Endpoint, network: Network) 
     alias, mtu = names.alias(view.cluster, endpoint.network), network_mtu(view, network)
     is_host = attachment.netns_cookie == HOST_NETNS
     port, far = attachment.host_if, names.host(endpoint.network)
-    # A backend that connects to its own service may be chosen to serve that connection. br_netfilter then
-    # sends the packets back out of the port they came from, which needs hairpin mode. Any endpoint may become
-    # a backend.
+    # If a service's backend connects to that same service, the load balancer may choose the backend itself.
+    # br_netfilter then sends the packets back out of the bridge port they came from, which needs hairpin
+    # mode. Any endpoint may become a backend.
     hairpin = bool(endpoint.published) or (endpoint.network in view.served and not is_host)
     kernel.links[port] = objects.Link(
         port,
@@ -398,7 +398,7 @@ def host_end(view: View, id_: EndpointId, endpoint: Endpoint, network: Network) 
 
 
 def _address_host(kernel: objects.Kernel, device: str, mine: Endpoint, network: Network) -> None:
-    """Add the addresses of the host's own device, and routes to the subnets in which it has no address.
+    """Add the addresses of the --host-access device, and routes to the subnets in which it has no address.
 
     The routes use no gateway, because each host is its own gateway: packets would come back to this host. An
     existing container gets a route to a subnet that was added later only when it is reattached.

@@ -30,7 +30,10 @@ PROTOCOL_NAMES = {number: name for name, number in PROTOCOLS.items()}
 
 
 class Element(NamedTuple):
-    """Identifies a set element by set name and packed key. Its data, b"" in a set, is stored separately."""
+    """Identifies an nftables set element by the set's name and the element's packed key.
+
+    The data of a map's element is stored separately. For a plain set, that data is b"".
+    """
 
     set: str
     key: bytes
@@ -39,7 +42,7 @@ class Element(NamedTuple):
 Elements = dict[Element, bytes]
 
 Value = bytes | int | str
-"""A field of an element: packed bytes, a number, or a device's name."""
+"""A field of an nftables set element: packed bytes, a number, or a device's name."""
 
 
 class Usage(NamedTuple):
@@ -50,7 +53,7 @@ class Usage(NamedTuple):
 
 
 class Field(NamedTuple):
-    """One field of a key or of a map's data."""
+    """The type of one field in the key or data of an nftables set element."""
 
     size: int  # in bytes
     text: Callable[[bytes], str]  # formats a value as nft does
@@ -85,7 +88,7 @@ FIELDS: dict[str, Field] = {
 
 
 class SetSpec(NamedTuple):
-    """The declaration of a set or map."""
+    """The declaration of an nftables set or map."""
 
     family: str
     key: tuple[str, ...]  # names from FIELDS
@@ -94,7 +97,8 @@ class SetSpec(NamedTuple):
     # repair its elements.
     learned: bool = False
     # In an interval set, each element is a range: its key holds the lower bounds of all fields, then the
-    # upper bounds. Ranges must not overlap. Unlike in other sets, a change gets slower as the set grows.
+    # upper bounds. Ranges must not overlap. Changing an interval set gets slower as the set grows, which is
+    # not so for other sets.
     interval: bool = False
     size: int = 0  # the maximum number of elements; 0 means 65,535 in a learned set, and no limit in others
     timeout_s: int = 0  # in a learned set, how long an element stays after its last update
@@ -141,7 +145,10 @@ SETS: dict[str, SetSpec] = {
     "vips4": SetSpec("bridge", ("ipv4_addr",)),
     "vips6": SetSpec("bridge", ("ipv6_addr",)),
 }
-"""All of meshd's sets. No rule uses ``vips4`` or ``vips6``: they only record the virtual addresses."""
+"""The nftables sets and maps that the rules in firewall.py and linklocal.py use.
+
+No rule uses ``vips4`` or ``vips6``: they only record the virtual addresses (``--opt vip=``).
+"""
 
 
 def _padded(size: int) -> int:
@@ -156,7 +163,7 @@ def _pack(kinds: tuple[str, ...], values: tuple[bytes, ...]) -> bytes:
 
 
 def encode(kinds: tuple[str, ...], values: Sequence[Value]) -> bytes:
-    """Pack the fields of a key or of a map's data. ``kinds`` are names from FIELDS."""
+    """Pack the key or data of an nftables set element. ``kinds`` names each field's type in FIELDS."""
     return _pack(kinds, tuple(_encoded(kind, value) for kind, value in zip(kinds, values, strict=True)))
 
 
@@ -173,7 +180,7 @@ def _encoded(kind: str, value: Value) -> bytes:
 
 
 def fits(spec: SetSpec, key: bytes, value: bytes) -> bool:
-    """Return whether an element that was read from the kernel has the sizes that ``spec`` declares."""
+    """Return whether an nftables set element read from the kernel has the sizes that ``spec`` declares."""
     sizes = [len(_pack(kinds, (b"",) * len(kinds))) for kinds in (spec.key, spec.data)]
     return [len(key), len(value)] == [sizes[0] * (2 if spec.interval else 1), sizes[1]]
 
@@ -199,12 +206,12 @@ def data(name: str, *values: bytes) -> bytes:
 
 
 def key_fields(of: Element, sets: Mapping[str, SetSpec] = SETS) -> list[bytes]:
-    """Split an element's key into fields. This reverses ``element``, but device names stay padded."""
+    """Split the packed key of an nftables set element into fields. Device names keep their padding."""
     return _unpack(sets[of.set].key, of.key)
 
 
 def value_fields(of: Element, value: bytes) -> list[bytes]:
-    """Split a map element's data into fields. This reverses ``data``."""
+    """Split the packed data of an nftables map element into fields."""
     return _unpack(SETS[of.set].data, value)
 
 
@@ -218,12 +225,12 @@ def _unpack(kinds: tuple[str, ...], packed: bytes) -> list[bytes]:
 
 
 def device(of: Element) -> str:
-    """Return the device name at the start of an element's key, or "" if there is none."""
+    """Return the device name at the start of an nftables set element's key, or "" if there is none."""
     return _device(of.key[:IFNAME_BYTES]) if "ifname" in SETS[of.set].key[0] else ""
 
 
 def text(of: Element, value: bytes = b"", sets: Mapping[str, SetSpec] = SETS) -> str:
-    """Format an element as nft prints it between braces."""
+    """Format an nftables set element as nft prints it between braces."""
     spec = sets[of.set]
     said = _ranges(spec.key, of.key) if spec.interval else _text(spec.key, of.key)
     return f"{said} : {_text(spec.data, value)}" if spec.data and value else said

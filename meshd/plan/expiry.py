@@ -19,7 +19,7 @@ def failed_since(before: Mapping[HostId, float], failed: Iterable[HostId], now: 
 
 
 def aged(since: Mapping[HostId, float], now: float, age_s: float, *, others_alive: bool) -> frozenset[HostId]:
-    """Return the hosts that have been failed for at least ``age_s`` seconds. An age of 0 disables expiry.
+    """Return the hosts that have been failed for at least ``age_s`` seconds, or none if ``age_s`` is 0.
 
     If no other host is alive, this host is probably the one that is cut off, so nothing expires.
     """

@@ -119,7 +119,10 @@ VNI_BYTES = 3
 LINK_LOCAL = bytes.fromhex("fe80000000000000")
 
 _PORT = struct.Struct("!H2x")
-"""Packs the port number that ends an element's key or data, so a port range can reuse the other fields."""
+"""Packs a TCP or UDP port as the last field of an nftables set element's key or data.
+
+For a range of ports, the preceding fields then have to be packed only once.
+"""
 
 _USUAL_PORTS = (config.GOSSIP_PORT, config.VXLAN_PORT)
 _BRIDGES = f'"{names.BRIDGE}*"'
@@ -312,7 +315,7 @@ _IP6 = """\
 		ip6 saddr TUNNEL_SITE meta l4proto udp oifname != "TUNNEL*" drop
 	}
 """
-"""The firewall barrier of encrypted networks: their VXLAN packets may leave only through WireGuard.
+"""The firewall rule that lets encrypted networks' VXLAN packets leave only through WireGuard.
 
 The rule runs after the last routing decision and before source NAT, so it matches even if another program has
 changed the route, the destination or the port. It needs no set element. It has its own table so that IPv4
@@ -398,19 +401,21 @@ nd-neighbor-solicit, nd-neighbor-advert, nd-redirect } drop
 		drop
 	}
 """
-"""The bridge table. An IPv4 packet costs one set lookup from a container, and none from a VXLAN device.
+"""The chains of the nftables table ``bridge meshd``, which restrict what containers may send.
+
+An IPv4 packet costs one set lookup if it comes from a container, and none if it comes from a VXLAN device.
 
 Frames that are neither ARP nor IP are dropped. That includes VLAN-tagged frames, whose payload would go
 unchecked.
 
-A container that is allowed to forward (``foreign``) must still use its own addresses in traffic that routers
-never forward: ARP, neighbour discovery, redirects, and packets with an unspecified or link-local source. It
-also cannot pose as another container to the name server. linklocal.py has the chains for link-local addresses
-that containers choose.
+A container that is allowed to forward (chain ``foreign``) must still use its own addresses in traffic that
+routers never forward: ARP, neighbour discovery, redirects, and packets with an unspecified or link-local
+source. It also cannot pose as another container to the name server. linklocal.py has the chains for
+link-local addresses that containers choose.
 
-``target`` checks the target address of neighbour discovery. It has its own chain because nft 1.0.9 and later
-list that field as ``icmpv6 taddr`` in a rule that also matches the ICMPv6 type, and then refuse their own
-listing: a saved ruleset would not load.
+Chain ``target`` checks the target address of neighbour discovery. The check has its own chain because nft
+1.0.9 and later list that field as ``icmpv6 taddr`` in a rule that also matches the ICMPv6 type, and then
+refuse their own listing: a saved ruleset would not load.
 """
 
 FRAME_TYPE = {4: b"\x08\x00", 16: b"\x86\xdd"}
@@ -419,7 +424,7 @@ FRAME_TYPE = {4: b"\x08\x00", 16: b"\x86\xdd"}
 
 @functools.cache
 def render(*, gossip_port: int, vxlan_port: int) -> str:
-    """Return the text of the tables, with empty sets, for the given port numbers."""
+    """Return meshd's nftables tables in nft's syntax, with empty sets, for these gossip and VXLAN ports."""
     usual = vxlan_port == config.VXLAN_PORT
     says = {
         "TUNNEL_SITE": f"{text_ip(SITE.ljust(16, bytes(1)))}/{8 * len(SITE)}",
@@ -461,9 +466,9 @@ def script(text: str, elements: Elements, table: str = names.MARK, sets: Mapping
 
 
 def network_elements(bridge: str, network: Network, also: Sequence[str] = ()) -> Elements:
-    """Return the set elements of a network that has a bridge on this host.
+    """Return the nftables set elements of a network that has a bridge on this host.
 
-    ``also`` names the host's own device on the network, if any. The host routes packets into the network
+    ``also`` names the network's --host-access device, if any. The host routes packets into the network
     through that device instead of the bridge.
     """
     devices = [name.encode() for name in (bridge, *also)]
@@ -483,13 +488,13 @@ def network_elements(bridge: str, network: Network, also: Sequence[str] = ()) ->
 
 
 def node_elements(host_device: str, *, bridge_netfilter: bool) -> Elements:
-    """Return the elements for the host's own device on a Kubernetes network."""
+    """Return the nftables set elements for the device that connects the host to a Kubernetes network."""
     sets = ("nodes", "unmasqueraded") if bridge_netfilter else ("nodes",)
     return {element(name, host_device.encode()): b"" for name in sets}
 
 
 def closed_elements(links: Iterable[Link]) -> Elements:
-    """Return elements that isolate a network whose settings are unknown, as if it were internal."""
+    """Return nftables set elements that isolate a network with unknown settings, like an internal one."""
     found: Elements = {}
     for link in links:
         if link.kind == "bridge":
@@ -515,7 +520,9 @@ def isolates_ports(network: Network) -> bool:
 def port_elements(
     host_if: str, endpoint: Endpoint, also: Sequence[bytes] = (), allowed: Set[str] = frozenset()
 ) -> Elements:
-    """Return the elements that let a local endpoint send from its MAC, addresses and link-local address.
+    """Return the nftables set elements that let a local endpoint send from its MAC and IP addresses.
+
+    Those include the IPv6 link-local address that is derived from the MAC.
 
     ``also`` holds the network's virtual addresses, which any endpoint may use. ``allowed`` holds the
     endpoint's extra permissions (state/networks/allowed.py).
@@ -538,12 +545,12 @@ def port_elements(
 
 
 def loop_elements(host_if: str, endpoint: Endpoint) -> Elements:
-    """Return the elements that let an endpoint reach its own published ports under br_netfilter.
+    """Return the nftables set elements that let an endpoint reach its own published ports under br_netfilter.
 
-    The bridge translates such packets and sends them back out of the same port (Port.hairpin). The endpoint
-    would reject packets from its own address, so postrouting masquerades those whose source equals their
-    destination (``selves4``). Broadcast and multicast frames are not sent back (``loops``), because duplicate
-    address detection would receive its own probes.
+    The bridge translates such packets and sends them back out of the same bridge port (Port.hairpin). The
+    endpoint would reject packets from its own address, so postrouting masquerades those whose source equals
+    their destination (``selves4``). Broadcast and multicast frames are not sent back (``loops``), because
+    duplicate address detection would receive its own probes.
     """
     name = host_if.encode()
     selves = {element(for_ip("selves", ip), ip, ip): b"" for ip in endpoint.ips}
@@ -551,7 +558,7 @@ def loop_elements(host_if: str, endpoint: Endpoint) -> Elements:
 
 
 def own_port_elements(host_if: str, endpoint: Endpoint) -> Elements:
-    """Return the elements for the bridge port that connects the host itself to a network (--host-access).
+    """Return the nftables set elements for the bridge port of this host's --host-access endpoint.
 
     The port's source addresses are not filtered, because the host also forwards packets through it. Conntrack
     has already seen those packets in the host's stack, so br_netfilter must not track them again. The
@@ -563,7 +570,7 @@ def own_port_elements(host_if: str, endpoint: Endpoint) -> Elements:
 
 
 def vip_elements(vips: Iterable[bytes]) -> Elements:
-    """Return the elements that mark packed addresses as virtual, meaning that no endpoint owns them."""
+    """Return the nftables set elements that mark packed addresses as virtual: no endpoint owns them."""
     return {virtual(ip): b"" for ip in vips}
 
 
@@ -593,7 +600,7 @@ def _published(publication: Publication, ip: bytes) -> Iterator[tuple[Element, b
 
 
 def routed_elements(endpoint: Endpoint, families: Set[int]) -> Elements:
-    """Return the elements that exempt an endpoint's addresses from masquerading (state/networks/routed.py).
+    """Return the nftables set elements that exempt an endpoint from masquerading (``--opt routed``).
 
     ``families`` holds the lengths, in bytes, of the addresses that are routed. The endpoint's published ports
     are also opened on those addresses, except for ports published on one specific host address.
@@ -611,5 +618,5 @@ def routed_elements(endpoint: Endpoint, families: Set[int]) -> Elements:
 
 
 def member_elements(vteps: Iterable[bytes]) -> Elements:
-    """Return the elements that accept VXLAN packets from these packed VTEP addresses."""
+    """Return the nftables set elements that accept VXLAN packets from these packed VTEP addresses."""
     return {element(for_ip("members", vtep), vtep): b"" for vtep in vteps}

@@ -43,7 +43,11 @@ def advice(parent: str, next_hops: Sequence[str], ips: Iterable[bytes]) -> Itera
 
 @functools.lru_cache(1024)
 def _gateways(own_hops: tuple[str, ...], their_hops: tuple[str, ...]) -> dict[int, bytes]:
-    """Return a peer's first on-link address of each family, packed and keyed by address length."""
+    """Return, per IP family, the first address in ``their_hops`` that is on a subnet of ``own_hops``.
+
+    The arguments are the addresses of the parent interface on another host and on this one. The result maps
+    address lengths to packed addresses.
+    """
     own = _parsed(own_hops)
     on_link = [
         hop.ip.packed

@@ -61,12 +61,15 @@ meta mark set 0x00000000 accept
 		meta mark set 0x00000000
 	}
 """
-"""Part of the bridge table. ``@nh,152,16`` is where EUI-64 puts ff:fe in the source address. The rate limit
-keeps one container from filling the sets."""
+"""The nftables chains for link-local addresses, which are part of the table ``bridge meshd``.
+
+``@nh,152,16`` is where EUI-64 puts ff:fe in the source address. The rate limit keeps one container from
+filling the sets of claimed addresses.
+"""
 
 
 def scope_elements(port: str, bridge: str) -> Elements:
-    """Return the map element that lets senders behind a bridge port claim link-local addresses."""
+    """Return the nftables map element that lets senders behind a bridge port claim link-local addresses."""
     return {element("scopes", port.encode()): data("scopes", _scope(bridge))}
 
 
@@ -77,7 +80,7 @@ def _scope(network_device: str) -> bytes:
 def ended(
     claimants: Iterable[Element], deleted: Collection[Element], macs: Iterable[bytes]
 ) -> Iterator[Element]:
-    """Yield the set elements that reserve link-local addresses for removed endpoints and networks.
+    """Yield the nftables set elements that reserve link-local addresses for removed endpoints and networks.
 
     ``deleted`` holds the set elements, and ``macs`` the MACs of the FDB entries, that were just deleted.
     """

@@ -54,7 +54,7 @@ VXLAN, VETH, PEER, CONTAINER_DEVICE, SHIM, TUNNEL = "mv", "mh", "mp", "mu", "ms"
 SINK = "md"
 PREFIXES = (HOST, BRIDGE, VXLAN, VETH, PEER, CONTAINER_DEVICE, SHIM, TUNNEL, SINK)
 
-MAC_FOLLOWS = b"itsmac"  # separates the old id's first bytes from the MAC in a rebuilt endpoint id
+MAC_FOLLOWS = b"itsmac"  # in the id of an adopted endpoint, separates the lost id's first bytes from the MAC
 LAN_TAIL = "lan"  # ends the alias of a LAN bridge
 CONTAINER_ALIAS_COLONS = 3
 
@@ -81,14 +81,17 @@ vxlan = _by_id(VXLAN)  # the VXLAN device of an overlay network
 bridge = _by_id(BRIDGE)  # the bridge of an overlay or ``bridge`` network
 veth = _by_id(VETH)  # the end of an endpoint's veth pair that stays in the host's namespace
 peer = _by_id(PEER)  # the container end of an endpoint's veth pair, until the caller moves and renames it
-host = _by_id(HOST)  # the host's own device on an overlay network (--host-access)
+host = _by_id(HOST)  # the device that connects the host itself to an overlay network (--host-access)
 shim = _by_id(SHIM)
-"""Names the host's own device on a macvlan network (--host-access).
+"""Names the device that connects the host itself to a macvlan or ipvlan network (--host-access).
 
 It lacks the bridges' prefix because it leads to the LAN, so other firewalls need no accept rule for it.
 """
 container_device = _by_id(CONTAINER_DEVICE)
-"""Names an endpoint's macvlan or ipvlan device. meshd keeps this name even if the container renames it."""
+"""Names an endpoint's macvlan or ipvlan device.
+
+meshd refers to the device by this name even if the container renames it.
+"""
 
 tunnel = _by_id(TUNNEL)
 """Names the WireGuard device of encrypted networks, from the host's id.
@@ -96,7 +99,8 @@ tunnel = _by_id(TUNNEL)
 wireguard-go names its socket after the device, so the name must be unique across a machine's network
 namespaces.
 """
-sink = _by_id(SINK)  # drops the tunnel's packets while WireGuard is down; named from the host's id
+# The device that drops encrypted networks' packets while WireGuard is down, named from the host's id.
+sink = _by_id(SINK)
 
 
 def sink_peer(host_id: bytes) -> str:
@@ -129,7 +133,7 @@ def id_with_mac(beginning: bytes, mac: bytes) -> EndpointId:
 
 
 def mac_in(endpoint: EndpointId) -> bytes:
-    """Return the MAC in an id that ``id_with_mac`` made, b"" for any other id."""
+    """Return the MAC embedded in the id of an endpoint whose record was rebuilt, or b"" for other ids."""
     rest = endpoint[NAME_HEX // 2 :]
     return rest.removeprefix(MAC_FOLLOWS) if rest.startswith(MAC_FOLLOWS) else b""
 

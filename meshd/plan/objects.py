@@ -14,7 +14,7 @@ import msgspec
 from meshd.plan.elements import Element
 
 Where = Literal["self", "master"]
-"""An FDB entry is the VXLAN device's (``self``: MAC -> VTEP) or the bridge's (``master``: MAC -> port)."""
+"""Which FDB has an entry: a VXLAN device's (``self``, MAC -> VTEP) or a bridge's (``master``)."""
 
 
 class Port(msgspec.Struct, frozen=True):
@@ -53,8 +53,8 @@ class Link(msgspec.Struct, frozen=True):
     A ``macvlan`` or ``ipvlan`` is inside the container, which controls its settings. Only its existence is
     compared.
 
-    The exceptions are the host's own devices (--host-access), which have ``peer`` or ``parent`` set and are
-    created like any other device.
+    The exceptions are the devices that connect the host itself to a network (--host-access). They have
+    ``peer`` or ``parent`` set and are created like any other device.
     """
 
     name: str
@@ -76,7 +76,7 @@ class Link(msgspec.Struct, frozen=True):
     accept_local: bool = False
     quiet: bool = False  # send no ICMP redirects, so that they do not use up the rate limit for ICMP errors
     netfilter: bool = False  # a bridge passes its packets to br_netfilter, whatever the sysctls say
-    parent: str | None = None  # the parent interface, if this is the host's own macvlan or ipvlan device
+    parent: str | None = None  # the parent interface, if this is a --host-access macvlan or ipvlan device
     mode: str | None = None  # the macvlan or ipvlan mode, as ip-link(8) names it
 
 
@@ -101,7 +101,7 @@ class PeerDevice(msgspec.Struct, frozen=True):
 
 
 class Addr(msgspec.Struct, frozen=True, order=True, gc=False):
-    """An address on one of meshd's bridges, or on the host's own device on a network."""
+    """An address on one of meshd's bridges, or on a --host-access device."""
 
     dev: str
     ip: bytes  # packed
@@ -119,7 +119,8 @@ class Route(msgspec.Struct, frozen=True, order=True, gc=False):
     # The packed gateway of a route to a remote ipvlan endpoint. Such a route has no ``source``, and its
     # ``dev`` is the ipvlan's parent interface.
     via: bytes = b""
-    # A route with ``via`` uses the cluster's VXLAN port as its metric, to keep two clusters' routes apart.
+    # Routes to remote ipvlan endpoints use the cluster's VXLAN UDP port number as their metric, to keep two
+    # clusters' routes apart.
     metric: int = 0
 
 
@@ -129,7 +130,8 @@ class FdbKey(msgspec.Struct, frozen=True, order=True, gc=False):
     dev: str
     mac: bytes
     where: Where
-    to: bytes = b""  # for a flood entry (MAC BROADCAST; one per remote host), the packed VTEP; otherwise b""
+    # The packed VTEP if this is a flood entry, of which each remote host has one; otherwise b"".
+    to: bytes = b""
 
 
 BROADCAST = bytes(6)
@@ -157,7 +159,7 @@ FORWARD_ACCEPTS = 2  # the accept rules that meshd adds to another program's cha
 
 
 class ForwardChain(msgspec.Struct, frozen=True, order=True):
-    """Another program's chain that forwarded packets pass through."""
+    """Another program's firewall chain that forwarded packets pass through."""
 
     family: str
     table: str
@@ -168,10 +170,10 @@ class ForwardChain(msgspec.Struct, frozen=True, order=True):
 
 
 class ForwardState(msgspec.Struct, frozen=True):
-    """The state of a ForwardChain."""
+    """The state of another program's firewall chain that forwarded packets pass through."""
 
     shut: bool  # the chain would drop containers' packets without meshd's accept rules
-    accepts: int  # how many of meshd's accept rules it has; FORWARD_ACCEPTS is the correct number
+    accepts: int  # how many of meshd's accept rules the chain has; a full set is FORWARD_ACCEPTS
 
 
 class Kernel(msgspec.Struct):
@@ -189,7 +191,7 @@ class Kernel(msgspec.Struct):
     elements: dict[Element, bytes] = {}
     # Other programs' forward chains. A chain needs meshd's accept rules only if it drops meshd's packets.
     forward_chains: dict[ForwardChain, ForwardState] = {}
-    firewall: str = ""  # the rendered text of meshd's tables, with empty sets; "" if they do not exist
+    firewall: str = ""  # meshd's nftables tables in nft's syntax, with empty sets; "" if they do not exist
 
 
 class Finding(msgspec.Struct, frozen=True):

@@ -37,25 +37,28 @@ class Part(msgspec.Struct):
 
     id: NetworkId
     kernel: Kernel = msgspec.field(default_factory=Kernel)
-    # Why an endpoint has no FDB and neighbour entries, by its id. The network's id stands for all endpoints.
+    # Why an endpoint has no FDB and neighbour entries, by its id. If the whole network cannot be programmed,
+    # the key is the network's id.
     omitted: dict[bytes, Finding] = {}
-    disputed: set[EndpointId] = set()  # omitted endpoints whose address or MAC another endpoint has
+    # Remote endpoints that get no FDB and neighbour entries because another endpoint has their address or
+    # MAC.
+    disputed: set[EndpointId] = set()
     unknown: bool = False  # a record that the network needs is missing, so its kernel objects are left alone
     # Maps local endpoints' MACs and packed addresses to their ids, to detect conflicts. Remote endpoints'
     # MACs and addresses are looked up in the FDB and neighbour entries instead.
     claims: dict[bytes, EndpointId] = {}
-    # The objects in ``kernel`` that belong to no endpoint, such as the bridge and the VXLAN device.
+    # The network's desired objects that belong to no endpoint, such as the bridge and the VXLAN device.
     devices: Kernel = msgspec.field(default_factory=Kernel)
-    ends: dict[EndpointId, Kernel] = {}  # the objects in ``kernel`` that belong to each local endpoint
+    ends: dict[EndpointId, Kernel] = {}  # the desired objects that belong to each local endpoint
     own: set[EndpointId] = set()  # endpoints that connect the host itself to the network (--host-access)
     publishing: set[EndpointId] = set()  # local endpoints that publish ports
     local: dict[EndpointId, Endpoint] = {}
     remote: dict[EndpointId, Endpoint] = {}  # remote endpoints that have FDB and neighbour entries
-    users: dict[HostId, int] = {}  # how many of the endpoints in ``remote`` each host has
-    broadcast: bool = False  # broadcast and multicast frames are copied to each host in ``users``
-    vteps: dict[HostId, bytes] = {}  # the VTEP of each host in ``users``; filled only if ``broadcast`` is set
+    users: dict[HostId, int] = {}  # for each remote host, how many of its endpoints have FDB entries here
+    broadcast: bool = False  # broadcast and multicast frames are copied to each remote host with an endpoint
+    vteps: dict[HostId, bytes] = {}  # the VTEP of each remote host that gets copies of broadcast frames
     served: bool = False  # the network has services
-    services: dict[bytes, list[NeighKey]] = {}  # service id -> its neighbour entries in ``kernel``
+    services: dict[bytes, list[NeighKey]] = {}  # service id -> the service's desired neighbour entries
     device: str = ""
     bridge: str = ""
 
@@ -75,7 +78,7 @@ def add_local(part: Part, id_: EndpointId, endpoint: Endpoint) -> None:
 
 
 def remove_local(part: Part, id_: EndpointId) -> None:
-    """Remove a local endpoint and release its claims."""
+    """Remove a local endpoint, and stop reserving its MAC and addresses."""
     endpoint = part.local.pop(id_)
     part.own.discard(id_)
     part.publishing.discard(id_)
@@ -102,7 +105,7 @@ def add_remote(part: Part, view: View, id_: EndpointId, endpoint: Endpoint) -> N
 
 
 def add_remotes(part: Part, view: View, endpoints: Mapping[EndpointId, Endpoint]) -> None:
-    """Like ``add_remote``, for all the endpoints of a network that has no entries yet.
+    """Add the FDB and neighbour entries of all remote endpoints, for a network that has none yet.
 
     If two endpoints have the same MAC or address, the lower id wins. The result must not depend on the order
     in which their records arrived.
@@ -183,9 +186,9 @@ def remove_service(part: Part, id_: bytes) -> Kernel:
 
 
 def add_service_macs(part: Part, view: View) -> None:
-    """Add FDB entries for the MAC that all services share, and for the MACs that hosts forward from.
+    """Add FDB entries for the MAC that all services share, and for each remote host's forwarding MAC.
 
-    A host uses such a MAC (``entry_mac``) only to forward the traffic of a published service.
+    A host sends from its forwarding MAC (``entry_mac``) only when it forwards a published service's traffic.
     """
     fdb = part.kernel.fdb
     fdb[FdbKey(part.device, SERVICES_MAC, "master")] = _ON_BRIDGE
@@ -196,7 +199,7 @@ def add_service_macs(part: Part, view: View) -> None:
 
 
 def remove_remote(part: Part, id_: EndpointId) -> Kernel:
-    """Remove a remote endpoint's entries and return them."""
+    """Remove a remote endpoint's FDB and neighbour entries, and return them."""
     part.omitted.pop(id_, None)
     part.disputed.discard(id_)
     endpoint = part.remote.pop(id_, None)

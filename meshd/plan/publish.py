@@ -105,29 +105,32 @@ class Publication(msgspec.Struct, frozen=True):
 
 
 _STRETCH = 32
-"""Host ports per PortIndex bucket, chosen so that a range spans few buckets and a bucket holds few ranges."""
+"""The number of consecutive host ports that share one bucket of a PortIndex.
+
+It is chosen so that a port range spans few buckets, and a bucket holds few ranges.
+"""
 
 
 class PortIndex(Generic[Owner]):
-    """Publications indexed by host port, so that conflicts are found without scanning all of them."""
+    """A lookup table of published ports by host port, to find conflicts without scanning all of them."""
 
     def __init__(self) -> None:
         self._filed: dict[tuple[int, int], dict[tuple[Owner, Publication], None]] = {}
 
     def add(self, owner: Owner, one: Publication) -> None:
-        """Add a publication to the index."""
+        """Add a published port or port range to the lookup table."""
         for key in _stretches(one):
             self._filed.setdefault(key, {})[owner, one] = None
 
     def remove(self, owner: Owner, one: Publication) -> None:
-        """Remove a publication that was added earlier."""
+        """Remove a published port or port range that was added earlier."""
         for key in _stretches(one):
             del self._filed[key][owner, one]
             if not self._filed[key]:
                 del self._filed[key]
 
     def clashing(self, wanted: Publication) -> Iterator[tuple[Owner, Publication]]:
-        """Yield the publications that conflict with ``wanted``, each with its owner."""
+        """Yield the published port ranges that conflict with ``wanted``, each with its owner."""
         for protocol, stretch in _stretches(wanted):
             for owner, one in self._filed.get((protocol, stretch), ()):
                 port = one.clash(wanted)
@@ -136,7 +139,7 @@ class PortIndex(Generic[Owner]):
                     yield owner, one
 
     def at(self, protocol: int, port: int) -> Iterator[Publication]:
-        """Yield the publications that cover a host port, on any address."""
+        """Yield the published port ranges that cover a host port, on any address."""
         for _, one in self._filed.get((protocol, port // _STRETCH), ()):
             if one.first <= port < one.first + one.count:
                 yield one
@@ -150,7 +153,7 @@ class Published(PortIndex[EndpointId]):
         self._of: dict[EndpointId, tuple[Publication, ...]] = {}
 
     def put(self, id_: EndpointId, texts: Iterable[str]) -> None:
-        """Replace an endpoint's publications. Empty ``texts`` removes them; invalid ones are skipped."""
+        """Replace an endpoint's published ports with those in ``texts``, skipping any that do not parse."""
         for one in self._of.pop(id_, ()):
             self.remove(id_, one)
         wanted = tuple(dict.fromkeys(readable(texts)))
@@ -161,14 +164,14 @@ class Published(PortIndex[EndpointId]):
 
 
 def readable(texts: Iterable[str]) -> Iterator[Publication]:
-    """Parse a record's publications, skipping any in a newer syntax that this version does not know."""
+    """Parse a record's published ports, skipping any in a newer syntax that this version does not know."""
     for text in texts:
         with suppress(BadRequest):
             yield Publication.parse(text)
 
 
 def shown(texts: Iterable[str]) -> list[str]:
-    """Format a record's publications for display, merging ranges that were split for storage."""
+    """Format a record's published ports for display, merging ranges that were split for storage."""
     found: list[str] = []
     last: Publication | None = None
     for text in texts:
@@ -237,7 +240,7 @@ def check_count(ports: int) -> None:
 
 
 def recorded(publications: Iterable[Publication]) -> tuple[Publication, ...]:
-    """Return an endpoint's publications in the form in which its record stores them, without duplicates.
+    """Return an endpoint's published ports in the form in which its record stores them, without duplicates.
 
     Raises BadRequest if there are too many ports or ranges.
     """
@@ -255,12 +258,12 @@ def recorded(publications: Iterable[Publication]) -> tuple[Publication, ...]:
 
 
 def parse_all(texts: Iterable[str]) -> tuple[Publication, ...]:
-    """Parse all of one endpoint's publications. Raises BadRequest if one is invalid or two conflict."""
+    """Parse all of an endpoint's --publish values. Raises BadRequest if one is invalid or two conflict."""
     return apart(recorded(map(Publication.parse, texts)))
 
 
 def apart(found: tuple[Publication, ...]) -> tuple[Publication, ...]:
-    """Return ``found`` unchanged, or raise BadRequest if two of its publications conflict."""
+    """Return ``found`` unchanged, or raise BadRequest if two of its port ranges need the same host port."""
     before: PortIndex[None] = PortIndex()
     for one in found:
         for _, other in before.clashing(one):

@@ -38,7 +38,7 @@ from meshd.state.networks import allowed, encrypted, kubernetes, routed, vips
 from meshd.state.networks.subnets import lay_out
 
 RUNTIME = "unknown"
-"""The owner of a recovered endpoint, since the runtime that created it is no longer known."""
+"""The container runtime that is recorded for an adopted endpoint, whose real runtime is unknown."""
 
 ALLOWS = {"forwarding": allowed.FORWARDING, "advertising": allowed.ADVERTISING, "dhcp": allowed.DHCP}
 """Maps the name of a firewall set to the permission (``--allow``) of the bridge ports listed in it."""
@@ -68,7 +68,7 @@ def name(id_: bytes) -> str:
 
 
 def is_recovered(attachment: Attachment) -> bool:
-    """Return whether an endpoint was recovered and has no known runtime as its owner."""
+    """Return whether an attachment was rebuilt from the kernel, and its container runtime is unknown."""
     return attachment.owner.startswith(f"{RUNTIME}/")
 
 
@@ -112,7 +112,7 @@ def running(
 
 
 def _guarded(kernel: Kernel) -> dict[str, tuple[bytes, ...]]:
-    """Return the source addresses that the firewall allows on each port, except link-local ones."""
+    """Return the source addresses that the firewall allows on each bridge port, except link-local ones."""
     found: defaultdict[str, tuple[bytes, ...]] = defaultdict(tuple)
     for of in sorted(of for of in kernel.elements if of.set in PORT_ADDRESSES):
         ip = key_fields(of)[-1]
@@ -132,7 +132,8 @@ def _allowed(kernel: Kernel) -> dict[str, tuple[str, ...]]:
 def _published(kernel: Kernel) -> dict[bytes, set[publish.Publication]]:
     """Return the individual published ports by the packed address of their endpoint.
 
-    Ports that are published on all host addresses get family 0 (both IP families); ``_joined`` refines it.
+    Ports that are published on all host addresses get family 0, which means both IP families. ``_joined``
+    later corrects that for ports that are published in only one family.
     """
     found: defaultdict[bytes, set[publish.Publication]] = defaultdict(set)
     for one in doubt(kernel.elements, ()).published:

@@ -17,7 +17,7 @@ from meshd.plan import elements
 from meshd.plan.elements import Element, SetSpec, Value
 
 Changes = dict[Element, bytes | None]
-"""The new data of each changed element, or None if the element is no longer wanted."""
+"""The new data of each changed nftables set element, or None if the element is no longer wanted."""
 
 OnAttach = Callable[[EndpointId, Endpoint, Attachment], AbstractContextManager[object]]
 
@@ -59,10 +59,10 @@ class Ruleset:
         self.chains = chains
         self.on_attach = on_attach
         self.from_records = from_records
-        self.active = from_records  # until this is true, the reconciler leaves the tables alone
+        self.active = from_records  # until this is true, the reconciler leaves the nftables tables alone
         self.error: KernelError | None = None  # why the last write failed, until a retry succeeds
-        self.revision = 0  # incremented by ``defer``, and by each ``put`` that changes something
-        self.on_change: Callable[[], None] = lambda: None  # set by the reconciler
+        self.revision = 0  # incremented whenever the wanted set elements may have changed
+        self.on_change: Callable[[], None] = lambda: None  # notifies the reconciler, which sets this callback
         self._by_owner: dict[Hashable, Mapping[Element, bytes]] = {}
         self._owners: dict[Element, dict[Hashable, bytes]] = {}
         self._changes: Changes = {}
@@ -82,7 +82,7 @@ class Ruleset:
         return elements.encode(self.sets[name].data, fields)
 
     def put(self, owner: Hashable, wanted: Mapping[Element, bytes]) -> None:
-        """Replace the elements that ``owner`` wants. ``owner`` is any key, such as an endpoint's id.
+        """Replace the nftables set elements that ``owner`` wants. Any hashable value can be an owner.
 
         The caller must not modify ``wanted`` afterwards. An element stays while any owner wants it. If owners
         disagree about its data, the one that added it last wins. All changes made before the caller next
@@ -112,7 +112,10 @@ class Ruleset:
         self._changed()
 
     def keep_inherited(self, inherited: Mapping[Element, bytes]) -> None:
-        """Hook: a subclass can ``put`` elements found in the kernel at start-up to prevent their deletion."""
+        """Receive the nftables set elements found in the kernel at start-up. By default, they are ignored.
+
+        A subclass can override this method and ``put`` some of those elements, so that they are not deleted.
+        """
 
     def _changed(self) -> None:
         self.active = True
@@ -121,11 +124,11 @@ class Ruleset:
             self.on_change()
 
     def wanted(self) -> dict[Element, bytes]:
-        """Return the elements of all owners."""
+        """Return all wanted nftables set elements, with their data."""
         return {element: next(reversed(owners.values())) for element, owners in self._owners.items()}
 
     def take_changes(self) -> Changes:
-        """Return the changes since the last call. Only the reconciler calls this."""
+        """Return the set elements changed since the last call. Only the reconciler calls this."""
         self._taking = True
         while self._deferred:
             self._deferred.popitem()[0]()

@@ -20,12 +20,12 @@ def entry_mac(host: HostId) -> bytes:
 
 
 class Served:
-    """An index of services, for planning the kernel state and for detecting published port conflicts."""
+    """A lookup table of services, for planning the kernel state and finding published port conflicts."""
 
     def __init__(self) -> None:
         self.services: dict[bytes, Service] = {}
         self.networks: dict[NetworkId, bool] = {}
-        """The networks that have services, and whether any of those is published."""
+        """The networks that have services. The value is true if one of those services is published."""
         self.ports: dict[tuple[int, int], str] = {}
         """The name of the service that publishes each (IP protocol, port)."""
         self._counts: Counter[tuple[NetworkId, bool]] = Counter()

@@ -45,7 +45,7 @@ kernel has emptied their table. The next interface with the same name reuses the
 """
 
 SERVER_PORTS = (1, 32767)
-"""The ports below the kernel's ephemeral range (ip_local_port_range)."""
+"""The first and last TCP or UDP port below the kernel's ephemeral range (ip_local_port_range)."""
 
 
 class Rule(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -78,8 +78,8 @@ class Way(msgspec.Struct, frozen=True):
     prefixes: list[str]
     gateway: str | None
     rules: list[Rule]
-    # The rules for DNS queries. They are separate from ``rules`` because an older meshctl would install them
-    # without their ``resolver`` condition.
+    # The routing rules for DNS queries. They have their own field because an older meshctl would install them
+    # without matching on the resolver's address and port.
     query_rules: list[Rule] = []
 
 
@@ -96,11 +96,11 @@ def ways(
     *,
     shared: bool = False,
 ) -> Iterator[Way]:
-    """Yield a Way for each address family in which the network has a default route.
+    """Yield an endpoint's routing table and rules for each IP family in which it has a default route.
 
     ``gateways`` holds pairs of IP version and gateway. ``resolvers`` are the addresses whose DNS queries this
     host redirects to its name server. ``shared`` means that the container has another interface on the same
-    network, in which case a Way is yielded even without a default route.
+    network, in which case a family gets a table and rules even without a default route.
     """
     table = TABLES + (zlib.crc32(endpoint.ifname.encode()) & 0xFFFFFF)
     published = [one for one in readable(endpoint.published) if one.protocol == PROTOCOLS["udp"]]

@@ -58,7 +58,7 @@ class Tunnel(msgspec.Struct, frozen=True):
     address: bytes
     peers: Mapping[bytes, Peer]  # by public key
     sink: str  # name of the device that drops the tunnel's packets while WireGuard is down
-    sink_peer: str  # name of the other end of that veth pair
+    sink_peer: str  # name of the other end of the veth pair that drops packets while WireGuard is down
     vxlan_port: int = VXLAN_PORT
 
     @property
@@ -68,7 +68,7 @@ class Tunnel(msgspec.Struct, frozen=True):
 
 
 class SeenPeer(msgspec.Struct, frozen=True, gc=False):
-    """A peer as the kernel reports it."""
+    """A WireGuard peer as the kernel reports it."""
 
     address: bytes
     # The peer's underlay address. It may be newer than the peer's record, because WireGuard tracks roaming.
@@ -82,7 +82,7 @@ class TunnelState(msgspec.Struct, frozen=True):
     """The actual state of the tunnel."""
 
     device: Device | None = None  # None if the device does not exist
-    routes: frozenset[str] = frozenset()  # the members of ROUTES (address, routes, rule) that exist
+    routes: frozenset[str] = frozenset()  # which of the tunnel's address, routes and routing rule exist
     peers: Mapping[bytes, SeenPeer] = {}
 
 
@@ -95,7 +95,7 @@ SINK = "sink"
 RULE = "rule"  # the routing rule that looks up tunnel addresses in the local table
 ROUTES = (ADDRESS, UNREACHABLE, MAIN_ROUTE, LOCAL_ROUTE, SINK, RULE)
 WITHOUT_DEVICE = frozenset({UNREACHABLE, SINK, RULE})
-"""The members of ROUTES that can exist without the WireGuard device."""
+"""The tunnel's routes and routing rule that can exist without the WireGuard device."""
 
 
 class Steps(msgspec.Struct, frozen=True):
@@ -183,7 +183,7 @@ def _differs(peer: Peer, seen: SeenPeer | None) -> bool:
 
 
 def unanswered(want: Tunnel, seen: TunnelState) -> frozenset[bytes]:
-    """Return the keys of peers that do not answer the keepalives that this host sends from behind NAT.
+    """Return the public keys of peers that ignore the keepalives that this host sends from behind NAT.
 
     If such a peer is alive, the cause is that both hosts block incoming packets.
     """

@@ -39,15 +39,15 @@ class View(msgspec.Struct, frozen=True):
     gossip_port: int  # used for both UDP and TCP
     # Hosts that have been failed for so long that their endpoints' FDB and neighbour entries are deleted.
     aged: frozenset[HostId] = frozenset()
-    source: "View | None" = None  # for a copy made by ``narrow``: the original, which has all endpoints
+    source: "View | None" = None  # if this view has only some endpoints: the original view, which has all
     open_forward: bool = True  # meshd may add accept rules to other firewalls' forward chains
     bridges: Mapping[bytes, Bridge] = {}  # LAN bridges, by id
-    # Endpoints that are being attached: the kernel is programmed before their records are written. ``frozen``
-    # and ``narrow`` merge them into ``endpoints`` and ``attachments``.
+    # Endpoints that are being attached: the kernel is programmed before their records are written. A copy of
+    # the view lists them among its ordinary endpoints and attachments.
     coming: Mapping[EndpointId, tuple[Endpoint, Attachment]] = {}
     kept: frozenset[NetworkId] = frozenset()  # networks that have running containers but no record
     bridge_netfilter: bool = False  # the kernel has br_netfilter
-    services: Mapping[bytes, Service] = {}  # by id; ``narrow`` keeps only those whose ids it is given
+    services: Mapping[bytes, Service] = {}  # the services, by id; a partial view has only the requested ones
     served: Mapping[NetworkId, bool] = {}  # the networks with services, and whether any is published
 
     def frozen(self) -> "View":
@@ -73,7 +73,7 @@ class View(msgspec.Struct, frozen=True):
         return msgspec.structs.replace(copy, services=services)
 
     def whole(self) -> "View":
-        """Return a view with all endpoints. After ``narrow``, this makes a fresh copy. Thread-safe."""
+        """Return this view or, if it has only some endpoints, a fresh copy of the full view. Thread-safe."""
         return self if self.source is None else self.source.frozen()
 
     def _copy(

@@ -13,7 +13,7 @@ FIELDS = (
     "netfilter", "accept_local", "quiet",
 )  # fmt: skip
 _OPTIONAL = ("mac", "port", "narrow", "mtu", "netfilter", "accept_local", "quiet")
-"""Fields that are not compared if their desired value is None, False or 0."""
+"""The fields of Link that are not compared if their desired value is None, False or 0."""
 
 
 def differing(want: Link, have: Link) -> list[str]:
@@ -37,7 +37,7 @@ def why_remake(want: Link, have: Link) -> str:
     """Describe the differences that require recreating a device, or return "" if it can be adjusted.
 
     The kernel cannot change a device's kind, a VXLAN device's VNI, port or address family, or the parent and
-    mode of the host's own macvlan.
+    mode of a --host-access macvlan.
     """
     fixed = ["kind", "parent", "mode"] if want.parent else ["kind"]
     told = _told(want, have, [field for field in differing(want, have) if field in fixed])

@@ -1,8 +1,8 @@
-"""Compares the desired and actual kernel state, and returns the ops to apply, in order.
+"""Compares the desired and actual kernel state, and returns the operations (ops) to apply, in order.
 
 The firewall is written before the devices that it protects, and an FDB entry after its device. Neighbour
 entries come last, so that ARP is answered only once frames can be delivered. Deletions follow in reverse
-order, so a port is filtered for as long as it exists.
+order, so a bridge port is filtered for as long as it exists.
 
 This module also knows which objects the kernel deletes along with a device. It does not know why an object is
 desired, and it applies nothing.
@@ -20,9 +20,9 @@ from meshd.plan.changes.rowevents import recreated
 from meshd.plan.objects import BROADCAST, CONTAINER_DEVICE_KINDS, FdbKey, FdbTarget, Kernel, made_by_attach
 
 LINK_ORDER = {"bridge": 0, "vxlan": 1, "veth": 2, "macvlan": 3, "ipvlan": 3}
-"""The order of creation: a bridge comes before its ports."""
+"""The order in which devices are created, by kind: a bridge comes before its ports."""
 
-MANY_ROWS = 10_000  # this many FDB entries are written as one op; with fewer, that saves little time
+MANY_ROWS = 10_000  # the fewest FDB entries for which one bulk write is worthwhile
 
 
 def diff(
@@ -59,7 +59,7 @@ def diff(
 
 
 def _without_lan_bridges(actual: Kernel, gone: Kernel | None) -> Kernel:
-    """Return ``actual`` without LAN bridges, which may carry the host's own addresses.
+    """Return ``actual`` without LAN bridges, which may carry the host's LAN addresses.
 
     Such a bridge is deleted only if it was explicitly removed on this host (``gone``).
     """
@@ -90,7 +90,10 @@ def renames(desired: Kernel, actual: Kernel) -> dict[str, str]:
 
 
 class _Loss:
-    """Predicts the FDB and neighbour entries lost by changing a device, and the devices that stay missing."""
+    """Predicts which FDB and neighbour entries the kernel will drop when devices are changed.
+
+    It also lists the missing devices that the reconciler cannot create.
+    """
 
     def __init__(self, desired: Kernel, actual: Kernel) -> None:
         self.remade: set[str] = set()
@@ -206,7 +209,10 @@ def _off_nexthops(desired: Kernel, rows: Mapping[FdbKey, FdbTarget]) -> Iterator
 
 
 def _deletions(desired: Kernel, actual: Kernel, doomed: Kernel, loss: _Loss) -> Iterator[Op]:
-    """Delete the undesired objects in ``doomed``, except those that disappear along with their device."""
+    """Yield the operations that delete unwanted objects. Only objects in ``doomed`` may be deleted.
+
+    An object needs no operation if the kernel deletes it along with its device.
+    """
     links = [link for name, link in doomed.links.items() if name not in desired.links]
     going = {link.name for link in links}
     leaving = going | {link.name for link in actual.links.values() if link.master in going}
@@ -237,7 +243,7 @@ def _deletions(desired: Kernel, actual: Kernel, doomed: Kernel, loss: _Loss) -> 
 def _nexthop_deletions(
     desired: Kernel, actual: Kernel, doomed: Kernel, deleted: Mapping[FdbKey, None], going: set[str]
 ) -> Iterator[Op]:
-    """Delete earlier versions' nexthops, unless that would also delete an FDB entry that must stay."""
+    """Delete the nexthop objects that earlier versions created, unless a wanted FDB entry still uses one."""
     if not doomed.nexthops or any(target.nhid is not None for target in desired.fdb.values()):
         return
     left = (key for key, target in actual.fdb.items() if target.nhid is not None and key not in desired.fdb)

@@ -27,10 +27,13 @@ _ABSENT = object()
 def findings(
     desired: Kernel, dump: Dump, refused: Mapping[Named, str] | None = None, table: str = names.MARK
 ) -> dict[str, list[Finding]]:
-    """List the objects that are ``missing`` (absent or different), ``stale`` (unwanted) or ``foreign``.
+    """List how the kernel differs from the desired state, in three categories.
 
-    This consumes ``dump``: desired objects are removed from it, so the remainder is stale. ``refused`` holds
-    the errors of failed ops, by the object's display name. ``table`` is the name of meshd's nftables tables.
+    ``missing`` objects are desired, but absent or different. ``stale`` objects are meshd's, but no longer
+    desired. ``foreign`` objects were put on meshd's devices by other programs.
+
+    This modifies ``dump``, so do not use it afterwards. ``refused`` holds the errors of failed kernel
+    operations, by the object's display name. ``table`` is the name that all of meshd's nftables tables share.
     """
     actual, refused = msgspec.structs.replace(dump.ours), refused or {}
     renamed = renames(desired, actual)

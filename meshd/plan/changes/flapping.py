@@ -16,10 +16,11 @@ from meshd.plan.changes.ops import DelElement, Op, PutElement, PutLink, RemakeLi
 from meshd.plan.objects import Kernel
 
 FIGHT_REPAIRS_PER_MIN = 5  # this many repairs of one object suggest that another program is undoing them
-FIGHT_OBJECTS_MAX = 1024  # the most objects whose repairs are counted at once; a flushed FDB can need 100,000
+# Repairs are counted for at most this many objects at once; a flushed FDB can need 100,000 repairs.
+FIGHT_OBJECTS_MAX = 1024
 # Repairs are counted over this period. An object's back-off is forgotten after this long without a repair.
 FIGHT_WINDOW_S = 60.0
-FIGHT_BACKOFF_S = 60.0  # the first pause in repairs; it doubles up to FIGHT_BACKOFF_MAX_S
+FIGHT_BACKOFF_S = 60.0  # the first pause in repairing a contested object; it doubles each time
 FIGHT_BACKOFF_MAX_S = 900.0  # the longest pause, so an endless conflict costs one repair every 15 minutes
 
 _DOUBLINGS_MAX = 32  # limits the exponent, because 2.0 ** 1024 overflows
@@ -30,7 +31,7 @@ class Fight(msgspec.Struct):
     """The back-off state of an object that another program keeps changing."""
 
     until: float  # the object is not repaired before this time, in monotonic seconds
-    rounds: int  # how many times meshd has backed off; 0 for objects that are always repaired
+    rounds: int  # how many times meshd has backed off; 0 for nftables objects, which it always repairs
 
 
 class Fights:
@@ -107,6 +108,6 @@ def _in_themselves(repairs: Sequence[Op], found: Kernel) -> list[Op]:
 def _bearer(op: Op) -> str:
     """Return the device whose deletion would also delete the op's object, or "".
 
-    A firewall element outlives its device, because it refers to the device only by name.
+    An nftables set element outlives its device, because it refers to the device only by name.
     """
     return "" if isinstance(op, (PutElement, DelElement)) else op.device

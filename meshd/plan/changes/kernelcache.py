@@ -1,8 +1,8 @@
 """Caches the desired and the last known kernel state, so that applying a change needs no netlink dump.
 
-The cache decides which ops a change requires, which objects may be deleted immediately, and which ops are
-repairs (they undo another program's changes). It has no clock or threads and applies nothing: the reconciler
-reports the outcome of the ops.
+The cache decides which kernel operations (ops) a change requires, which objects may be deleted immediately,
+and which ops are repairs (they undo another program's changes). It has no clock or threads and applies
+nothing: the reconciler reports the outcome of the ops.
 
 An object is deleted immediately only if this daemon saw the local record that it belonged to, and then saw
 that record removed. So a daemon that restarts without its records deletes nothing. All other unwanted objects
@@ -48,10 +48,11 @@ class KernelCache:
 
     def __init__(self) -> None:
         self.have = Kernel()  # the objects that the kernel is believed to have
-        self.failed: dict[ops.Op, KernelError] = {}  # ops refused or postponed since the last ``compare``
+        # Kernel operations that were refused or postponed since the last full comparison with the kernel.
+        self.failed: dict[ops.Op, KernelError] = {}
         # Local endpoints whose device is missing, and since when (monotonic seconds).
         self.vanished: dict[EndpointId, float] = {}
-        # Endpoints in ``vanished`` whose macvlan or ipvlan parent interface is gone, with an explanation.
+        # Local endpoints whose device was deleted with its parent interface, each with an explanation.
         self.orphans: dict[EndpointId, str] = {}
         self.withheld = False  # true if unwanted objects were kept because deletions were not allowed
         self.fights = Fights()  # objects that another program keeps changing
@@ -60,10 +61,11 @@ class KernelCache:
         # Per network, how many endpoints could not be given FDB and neighbour entries (Part.omitted).
         self._omitting: dict[NetworkId, int] = {}
         self._gone = Kernel()  # unwanted objects whose local record was removed; safe to delete at once
-        self._of_port: dict[str, set[objects.FdbKey]] = {}  # the FDB entries in ``have``, by endpoint device
+        # The FDB entries that the kernel is believed to have, by the name of the endpoint's device.
+        self._of_port: dict[str, set[objects.FdbKey]] = {}
         self._plugged: dict[EndpointId, Attachment] = {}
         self._members: Elements = {}
-        self._text = ""  # the desired text of the firewall's tables
+        self._text = ""  # the desired definition of meshd's nftables tables, in nft's syntax
         self._hosts: dict[HostId, HostFacts] = {}
 
     def compare(
@@ -75,7 +77,7 @@ class KernelCache:
         deletions: bool,
         devices: Mapping[int, str] | None = None,
     ) -> tuple[list[ops.Op], list[ops.Op]]:
-        """Compare a dump with the desired state.
+        """Compare a dump of the kernel's state with the desired state, and return the operations to apply.
 
         ``found`` holds meshd's objects and ``devices`` all devices (see objects.Dump). Returns all ops, and
         the subset that repairs changes made by other programs. Ops that failed earlier are retried, except on
@@ -102,7 +104,8 @@ class KernelCache:
         self.failed = {op: _flapping(wait) for op, wait in held.items()}
         todo = [op for op in todo if op not in held]
         repairs: list[ops.Op] = []
-        if todo and before != Kernel():  # at start-up, no op counts as a repair
+        # At start-up the cache is empty, so nothing can be recognised as another program's change.
+        if todo and before != Kernel():
             whole.forward_chains = desired.forward_chains(view, whole.firewall, before.forward_chains)
             owed = set(diff(whole, before, deletions=True))
             repairs = [op for op in todo if op not in owed and not _adapts(op, before)]
@@ -118,13 +121,14 @@ class KernelCache:
         return [name for name, link in links if objects.made_by_attach(link) and name not in self._gone.links]
 
     def _share_rows(self, whole: Kernel) -> None:
-        """Make ``have`` reuse the desired state's dicts of FDB and neighbour entries where they are equal.
+        """Save memory by sharing the dicts of FDB and neighbour entries with the desired state, if equal.
 
         This saves 30 MB at 100,000 endpoints. Call it only if no pending op concerns an FDB or neighbour
         entry.
         """
         have, read = self.have, Kernel()
-        # Compare the sizes too, because a desired FDB entry whose port is missing gets no op.
+        # Compare the sizes too: a desired FDB entry whose bridge port is missing is absent from the kernel,
+        # although no operation is pending for it.
         if not self._unwanted.fdb and len(have.fdb) == len(whole.fdb):
             read.fdb, have.fdb = have.fdb, whole.fdb
         if not self._unwanted.neigh:
@@ -146,7 +150,8 @@ class KernelCache:
                 if have is not None:
                     self.done([rowevents.delete_of(key)], ())
             elif op is None:
-                # meshd does not want this entry. Ignore it if it is another program's (``says`` is None).
+                # meshd does not want this entry. If it looks like one of meshd's, a full comparison is
+                # needed. Otherwise it belongs to another program and is ignored.
                 clear = clear and told.says is None
             elif told.says == op.value:
                 self.done([op], ())
@@ -159,11 +164,14 @@ class KernelCache:
         return [op for op in todo if op not in held], clear
 
     def repaired(self, repairs: Sequence[ops.Op], now: float) -> None:
-        """Count the repairs that ``touched`` returned, to detect entries that keep being changed."""
+        """Count repairs of single FDB and neighbour entries, to detect entries that keep being changed."""
         self.fights.note(repairs, self.have, now)
 
     def _as_ours(self, key: RowKey, told: EntryEvent) -> tuple[RowKey, EntryEvent]:
-        """If one of meshd's MACs moved to another bridge port, return an event for the old entry."""
+        """Translate an event about a MAC that moved to another bridge port into one about meshd's FDB entry.
+
+        Any other event is returned unchanged.
+        """
         moved = None if told.gone else rowevents.moved_from(self._want.values(), key, told.bridge)
         return (key, told) if moved is None else (moved, EntryEvent(bridge=told.bridge))
 
@@ -205,7 +213,7 @@ class KernelCache:
         for element in actual.elements.keys() - wanted.elements.keys():
             others = (part.kernel.elements for part in self._want.values())
             if not elements.device(element) and any(element in each for each in others):
-                del actual.elements[element]  # another network still needs the same element
+                del actual.elements[element]  # another network still needs the same nftables set element
         if whole or new_hosts:
             self._firewall(view, wanted, actual)
         unwanted = kernels.beyond(actual, wanted)
@@ -218,7 +226,7 @@ class KernelCache:
     def _firewall(self, view: View, wanted: Kernel, actual: Kernel) -> None:
         """Add the nftables rules, and the set elements for member hosts, to ``wanted`` and ``actual``.
 
-        If the tables must be recreated, all elements are added.
+        If the nftables tables must be recreated, the set elements of all networks are added too.
         """
         self._text = wanted.firewall = desired.firewall_text(view, self._want)
         actual.firewall = self.have.firewall
@@ -493,7 +501,7 @@ class KernelCache:
         self._presume(view, part.kernel)
 
     def _presume(self, view: View, share: Kernel) -> None:
-        """Assume that local endpoints' devices exist: an attach creates the device before its record."""
+        """Add local endpoints' devices to the cache: an attach creates the device before the record."""
         missing = {view.attachments[id_].host_if for id_ in self.vanished if id_ in view.attachments}
         for name, link in share.links.items():
             presumed = objects.made_by_attach(link) and name not in self.have.links and name not in missing
@@ -531,10 +539,12 @@ def _is_here(part: Part) -> bool:
 
 
 def _leave(part: Part, found: Kernel, mark: str) -> None:
-    """Make a network's existing kernel objects its desired state, because a record that it needs is missing.
+    """Make a network's existing kernel objects its desired state, so that they are left unchanged.
 
-    If the firewall has lost the network's set elements, those of its endpoints are restored, and the network
-    is isolated like an internal one.
+    This is for a network that cannot be computed, because its record or this host's is missing.
+
+    If the kernel has lost the network's nftables set elements, the elements for its endpoints are restored,
+    and the network is isolated like an internal one.
     """
     guards, part.kernel = part.kernel.elements, kernels.of_network(found, mark, part.id)
     guards |= firewall.closed_elements(part.kernel.links.values())
@@ -573,8 +583,8 @@ def _by_port(kernel: Kernel) -> dict[str, set[objects.FdbKey]]:
 def _locally_gone(before: Kernel, after: Kernel) -> Kernel:
     """Return the objects that are in ``before`` but not in ``after`` because a local record was removed.
 
-    If the network has left this host, that is all of ``before``. Otherwise it is the devices, entries, routes
-    and elements of local endpoints.
+    If the network has left this host, that is all of ``before``. Otherwise it is the devices, FDB entries,
+    routes and nftables set elements of local endpoints.
     """
     if not after.links:
         return msgspec.structs.replace(before, forward_chains={}, firewall="")

@@ -1,4 +1,4 @@
-"""Set operations on Kernel values, and the effect of an op on one."""
+"""Union, intersection and difference of Kernel values, and the effect of a kernel operation on a Kernel."""
 
 from collections.abc import Iterable, Mapping, Set
 from operator import attrgetter
@@ -23,13 +23,13 @@ def _kernel(tables: Iterable[dict[Any, Any]], firewall: str = "") -> Kernel:
 
 
 def join(into: Kernel, more: Kernel) -> None:
-    """Add the objects of ``more`` to ``into``, in place. The firewall's text is not changed."""
+    """Add the objects of ``more`` to ``into``, in place. The nftables rules are not copied."""
     for table, added in zip(_tables(into), _tables(more), strict=True):
         table.update(added)
 
 
 def overlap(kernel: Kernel, chosen: Kernel) -> Kernel:
-    """Return the objects of ``kernel`` that ``chosen`` has too. The firewall's text counts as an object."""
+    """Return the objects of ``kernel`` that ``chosen`` has too. The nftables rules are one object."""
     tables = zip(_tables(kernel), _tables(chosen), strict=True)
     return _kernel(
         ({key: table[key] for key in keys if key in table} if table else {} for table, keys in tables),
@@ -56,7 +56,7 @@ def beyond(kernel: Kernel, wanted: Kernel) -> Kernel:
 
 
 def needless_accepts(kernel: Kernel, wanted: Kernel) -> dict[ForwardChain, ForwardState]:
-    """Return other programs' chains that still have meshd's accept rules, but no longer need them."""
+    """Return other programs' nftables chains that have meshd's accept rules, but no longer need them."""
     return {
         chain: state
         for chain, state in kernel.forward_chains.items()
@@ -65,13 +65,13 @@ def needless_accepts(kernel: Kernel, wanted: Kernel) -> dict[ForwardChain, Forwa
 
 
 def size(kernel: Kernel) -> int:
-    """Count the objects. Another program's chain counts only if it has meshd's accept rules."""
+    """Count the kernel objects. Another firewall's chain counts only if it has meshd's accept rules."""
     without = sum(not state.accepts for state in kernel.forward_chains.values())
     return sum(map(len, _tables(kernel))) - without + bool(kernel.firewall)
 
 
 def of_network(kernel: Kernel, mark: str, network_id: NetworkId) -> Kernel:
-    """Return a network's devices, the objects on them, and the set elements for its endpoints."""
+    """Return a network's devices, the objects on them, and the nftables set elements for its endpoints."""
     mine = (link for link in kernel.links.values() if names.alias_network(link.alias, mark) == network_id)
     found = Kernel(links={link.name: link for link in mine})
     for kind in (*kinds.ON_DEVICES, kinds.ELEMENT):
@@ -134,7 +134,7 @@ def let_go(kernel: Kernel) -> None:
 def drop_devices(kernel: Kernel, gone: Set[str]) -> None:
     """Remove devices and the objects on them, including the FDB entries of a removed bridge's ports.
 
-    This scans all entries.
+    This is slow on large networks, because it scans all FDB and neighbour entries.
     """
     ports = {port for port, link in kernel.links.items() if link.master in gone}
     for name in gone:

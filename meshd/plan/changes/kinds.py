@@ -26,7 +26,7 @@ class Kind(NamedTuple):
     table: str  # the field of Kernel that holds these objects
     word: str  # starts an object's display name, such as "link" or "fdb"
     text: Callable[[Any], str]  # formats an object's key as the rest of its display name
-    device: Callable[[Any], str] = attrgetter("dev")  # returns the device that a key is on, or ""
+    device: Callable[[Any], str] = attrgetter("dev")  # maps an object's key to its device's name, or ""
     says: Callable[[Any, Any], str] = lambda _key, _value: ""  # describes an object's value
 
     def named(self, key: object) -> Named:

@@ -33,7 +33,7 @@ class Op(msgspec.Struct, frozen=True, gc=False):
 
     @property
     def key(self) -> Any:
-        """Return the object's key in a Kernel."""
+        """Return the dict key under which a Kernel value stores the object."""
         return ""
 
     @property
@@ -92,7 +92,7 @@ class RenameLink(Op, frozen=True, gc=False):
 
     @property
     def key(self) -> str:
-        """Return the correct name."""
+        """Return the name that the device should have."""
         return self.new
 
 
@@ -132,7 +132,7 @@ class DelRoute(Delete, frozen=True, gc=False):
 
 
 class DelNexthop(Delete, frozen=True, gc=False):
-    """Delete an earlier version's nexthop or nexthop group. The kernel drops FDB entries that use it."""
+    """Delete a nexthop or nexthop group that an earlier meshd created, and with it any FDB entry using it."""
 
     kind = kinds.NEXTHOP
     key: int
@@ -183,7 +183,10 @@ class PutRows(Op, frozen=True, gc=False):
     neigh: dict[NeighKey, bytes]
 
     def columns(self) -> Iterator[tuple[type[PutFdb | PutNeigh], list[Any], list[Any]]]:
-        """Yield (op type, keys, values) for the FDB entries (VXLAN's first), then the neighbour entries."""
+        """Yield (operation type, keys, values) for the FDB entries, and then for the neighbour entries.
+
+        The FDB entries of VXLAN devices come before those of bridges.
+        """
         own = [key.where == "self" for key in self.fdb]
         bridges = [*map(not_, own)]
         keys = [*compress(self.fdb, own), *compress(self.fdb, bridges)]
@@ -213,7 +216,7 @@ class SetFirewall(Op, frozen=True, gc=False):
 
 
 class PutElement(Put, frozen=True, gc=False):
-    """Add the element, or replace its data."""
+    """Add the nftables set element, or replace its data."""
 
     kind = kinds.ELEMENT
     key: Element
@@ -221,7 +224,7 @@ class PutElement(Put, frozen=True, gc=False):
 
 
 class DelElement(Delete, frozen=True, gc=False):
-    """Delete the element."""
+    """Delete the nftables set element."""
 
     kind = kinds.ELEMENT
     key: Element

@@ -17,25 +17,26 @@ class EntryEvent(msgspec.Struct, frozen=True):
     # A neighbour's MAC or an FDB entry's destination; None if the entry does not look like one of meshd's.
     says: FdbTarget | bytes | None = None
     gone: bool = False  # the entry was deleted
-    bridge: str = ""  # the bridge that has the entry; "" for a device's own entry
+    bridge: str = ""  # the bridge whose FDB has the entry; "" if it is not a bridge's FDB entry
 
 
 def put_of(kernel: Kernel, key: RowKey) -> PutFdb | PutNeigh | None:
-    """Return the op that writes the entry as it is in ``kernel``, or None if it is not there."""
+    """Return the operation that writes an FDB or neighbour entry as ``kernel`` has it, or None if absent."""
     if isinstance(key, FdbKey):
         return PutFdb(key, kernel.fdb[key]) if key in kernel.fdb else None
     return PutNeigh(key, kernel.neigh[key]) if key in kernel.neigh else None
 
 
 def wanted(parts: Iterable[Part], key: RowKey) -> PutFdb | PutNeigh | None:
-    """Return the op that writes the entry in its desired state, or None if no network wants it."""
+    """Return the operation that writes a desired FDB or neighbour entry, or None if it is not desired."""
     return next((op for part in parts if (op := put_of(part.kernel, key)) is not None), None)
 
 
 def moved_from(parts: Iterable[Part], key: RowKey, bridge: str) -> FdbKey | None:
-    """Return meshd's FDB entry that was displaced when its MAC moved to the port in ``key``, if any.
+    """Return meshd's FDB entry that was displaced when its MAC moved to another bridge port, if any.
 
-    A bridge has one entry per MAC, and its event does not name the previous port.
+    ``key`` names the new port. A bridge has one entry per MAC, and the kernel's event does not name the
+    previous port.
     """
     if not isinstance(key, FdbKey) or key.where != "master":
         return None
@@ -49,7 +50,10 @@ def moved_from(parts: Iterable[Part], key: RowKey, bridge: str) -> FdbKey | None
 
 
 def put_right(op: PutFdb | PutNeigh, told: EntryEvent) -> list[PutFdb | DelFdb | PutNeigh]:
-    """Return the ops that repair an entry. ``told`` is its current state, and ``op`` writes the right one."""
+    """Return the operations that repair an FDB or neighbour entry.
+
+    ``told`` is the entry's current state, and ``op`` writes its desired state.
+    """
     if isinstance(op, PutFdb) and op.key.where == "master" and not (op.value.local or told.gone):
         return recreated(op)
     return [op]
@@ -66,5 +70,5 @@ def recreated(op: PutFdb) -> list[PutFdb | DelFdb | PutNeigh]:
 
 
 def delete_of(key: RowKey) -> DelFdb | DelNeigh:
-    """Return the op that deletes the entry."""
+    """Return the operation that deletes an FDB or neighbour entry."""
     return DelFdb(key) if isinstance(key, FdbKey) else DelNeigh(key)

@@ -1,4 +1,4 @@
-"""Decides which conntrack entries are outdated after firewall elements have changed.
+"""Decides which conntrack entries are outdated after nftables set elements have changed.
 
 The kernel does not evaluate NAT rules again for a tracked connection. So packets from the same source port
 would keep going to an endpoint that no longer exists. The outdated connections are:
@@ -53,10 +53,10 @@ class FlowChanges(NamedTuple):
 def doubt(
     puts: Mapping[Element, bytes], gone: Iterable[Element], have: Container[Element] = ()
 ) -> FlowChanges:
-    """Return the FlowChanges caused by adding the elements ``puts`` and deleting the elements ``gone``.
+    """Return the changes that matter to conntrack when nftables set elements are added and deleted.
 
-    ``have`` holds all current elements. A virtual address (``--opt vip=``) never counts as released, because
-    another endpoint may be using it.
+    ``puts`` holds the added elements, ``gone`` the deleted ones, and ``have`` all current ones. A virtual
+    address (``--opt vip=``) never counts as released, because another endpoint may be using it.
     """
     published = [
         Published(None if of.set in EVERYWHERE else key_fields(of)[0], *_ports(of), *_leads(of, value))
@@ -70,7 +70,10 @@ def doubt(
 
 
 def recreated(whole: Mapping[Element, bytes]) -> FlowChanges:
-    """Return the FlowChanges after meshd's tables were missing, when connections may have bypassed NAT."""
+    """Return the changes that matter to conntrack after meshd's nftables tables were recreated.
+
+    While the tables were missing, connections may have bypassed NAT.
+    """
     routed = {key_fields(of)[0] for of in whole if of.set in ROUTED}
     return doubt(whole, ())._replace(bare=frozenset(_addresses(whole) - routed))
 

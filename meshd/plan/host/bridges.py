@@ -57,11 +57,11 @@ class Move(msgspec.Struct, frozen=True):
     before: bytes = b""  # the bridge's addresses and routes before the NIC was added
     others: bytes = b""  # the addresses and routes that were moved to the bridge from its other ports
     elapsed_s: int = 0  # seconds since the NIC was added to the bridge
-    restore: bool = False  # also restore the items of ``configuration`` that have since been lost
+    restore: bool = False  # also restore the NIC's original addresses and routes that have since been lost
 
 
 def lan_link(cluster: str, bridge_id: bytes, bridge: Bridge) -> Link:
-    """Return a LAN bridge's device. ``cluster`` comes from names.cluster_mark."""
+    """Return a LAN bridge's desired device. ``cluster`` is the cluster's short id, for the device's alias."""
     alias = names.lan_bridge_alias(cluster, bridge_id)
     return Link(bridge.name, "bridge", alias, mtu=0, mac=bridge.mac)
 

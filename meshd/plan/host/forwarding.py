@@ -50,7 +50,8 @@ def advice(seen: Forwarding, v4_networks: Iterable[str], v6_networks: Iterable[s
         ("IPv6", seen.v6, "net/ipv6/conf/all/forwarding=1", v6_networks),
     ):
         if not on and (names := sorted(networks)):
-            # The command sets accept_ra first, or enabling forwarding would delete the default route.
+            # The suggested command sets accept_ra=2 first. Otherwise enabling forwarding would delete the
+            # IPv6 default route.
             first = [_always(device) for device in seen.devices if family == "IPv6" and _learns(device)]
             more = f" and {len(names) - 1} more networks" if len(names) > 1 else ""
             summary = (

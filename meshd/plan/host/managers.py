@@ -113,7 +113,7 @@ def told(owner: Owner, device: str) -> str:
 
 
 def have_it_make(owner: Owner, bridge: str, card: str, mac: str) -> list[str]:
-    """Return instructions for creating the bridge with the NIC's own manager.
+    """Return instructions for creating a bridge with the network manager that manages the NIC ``card``.
 
     The first line is a heading. The others are commands to run as root.
     """
@@ -211,7 +211,7 @@ def take_port_out(owner: Owner | None, bridge: str, card: str) -> str:
 
 
 def keep_off(owner: Owner, bridge: str, card: str = "") -> list[str]:
-    """Return the commands that make a manager ignore meshd's bridge and the NIC that will be its port."""
+    """Return the commands that make a network manager ignore meshd's bridge and the NIC ``card``."""
     if owner.program == NETWORK_MANAGER:
         names = [name for name in (bridge, card) if name]
         text = f"[keyfile]\nunmanaged-devices+={';'.join(f'interface-name:{name}' for name in names)}\n"

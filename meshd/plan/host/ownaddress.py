@@ -2,9 +2,9 @@
 
 The kernel is asked which source address it would use (``Source``), so routes and policy rules are respected.
 
-A host keeps using its address for as long as it has it, because its peers know it by that address. If the
-interface loses the address, meshd waits for it to get one again. It does not fall back to a default route on
-another interface, which might send overlay traffic into a network that must never see it.
+A host keeps using the same address while any of its interfaces has it, because peers know the host by that
+address. If the interface loses the address, meshd waits for it to get one again. It does not fall back to a
+default route on another interface, which might send overlay traffic into a network that must never see it.
 """
 
 import ipaddress
@@ -53,14 +53,14 @@ class AddressCriteria(msgspec.Struct, frozen=True):
     bind: str | None = None  # the address or interface that the operator configured
     family: int = 0  # 4, 6, or 0 for either
     before: bytes = b""  # the address used so far, if known
-    card: str = ""  # the interface of ``before``, if known
+    card: str = ""  # the interface of the address used so far, if known
     seeds: tuple[bytes, ...] = ()  # packed addresses of the seed hosts
     peers: tuple[bytes, ...] = ()  # packed addresses of known peers
-    waited: bool = False  # meshd has waited long enough for the interface ``card`` to regain an address
+    waited: bool = False  # meshd has waited long enough for the interface used so far to regain an address
 
     @property
     def address(self) -> bytes:
-        """Return ``bind`` packed if it is an address, and otherwise b""."""
+        """Return the gossip.bind setting as a packed address, or b"" if it is unset or names an interface."""
         try:
             return ipaddress.ip_address(self.bind or "").packed
         except ValueError:
@@ -96,7 +96,7 @@ def choose(wanted: AddressCriteria, held: Sequence[Held], source: Source) -> byt
 
 
 def beside(address: bytes, held: Iterable[Held], peers: Iterable[bytes]) -> tuple[bytes, Held] | None:
-    """Find a peer that is on the subnet of another local interface than the one that has ``address``.
+    """Find a peer on the subnet of a local interface that does not have this host's gossip ``address``.
 
     Returns the peer and this host's address on that subnet, or None. Packets to such a peer leave through the
     other interface, while the peer's packets are sent to ``address``.

@@ -21,7 +21,7 @@ class Parent(Nic, frozen=True):
     up: bool = True
     promiscuous: bool = False
     addresses: tuple[str, ...] = ()  # as text, with prefix length
-    stable: tuple[str, ...] = ()  # the ``addresses`` that are neither link-local nor about to expire
+    stable: tuple[str, ...] = ()  # the interface's addresses that are neither link-local nor about to expire
     # Whether the kernel can send neighbour solicitations on the interface; "soon" if it has just come up.
     solicits: Literal["yes", "soon", "no"] = "yes"
 
@@ -41,7 +41,7 @@ class Upper(NamedTuple):
 
 
 class OtherNetwork(NamedTuple):
-    """Another network that has endpoints on the same device of this host."""
+    """Another network that has endpoints on the same parent interface of this host."""
 
     name: str
     driver: str
@@ -49,7 +49,7 @@ class OtherNetwork(NamedTuple):
 
 
 class ParentRequest(NamedTuple):
-    """A request to put an endpoint of a network on a parent."""
+    """A request to put an endpoint of a network on a parent interface."""
 
     network: Network
     parent: Parent
@@ -162,7 +162,7 @@ def missing_feature(kind: str) -> Unavailable:
 
 
 def check_carrier(carrier: Parent, network: str, wanted: str) -> None:
-    """Raise Conflict if the VLAN sub-interface ``wanted`` cannot be created on ``carrier``."""
+    """Raise Conflict if the VLAN sub-interface ``wanted`` cannot be created on the NIC ``carrier``."""
     if carrier.missing:
         wrong = "does not exist on this host"
     elif carrier.loopback or not carrier.up:

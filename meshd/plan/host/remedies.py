@@ -14,7 +14,9 @@ SERVERS = dict(zip(("ip", "ip6"), NAME_SERVERS, strict=True))
 def trust_bridges(*, outranked: bool = False) -> str:
     """Return the commands that put meshd's bridges into firewalld's trusted zone, now and permanently.
 
-    ``outranked`` means that another zone matches the containers by source address, which takes precedence."""
+    ``outranked`` means that another firewalld zone matches the containers by source address, which takes
+    precedence.
+    """
     add = f"--zone=trusted --add-interface={BRIDGE}+"
     if not outranked:
         return f"firewall-cmd --permanent {add} && firewall-cmd {add}"
@@ -25,7 +27,8 @@ def trust_bridges(*, outranked: bool = False) -> str:
 def accept_queries(chain: ForwardChain, family: str, neighbours: Collection[str]) -> str:
     """Return the command that makes an input chain accept containers' DNS queries of one family (ip or ip6).
 
-    ``neighbours`` names the chains in the same table. Their names reveal whether ufw manages the table.
+    ``neighbours`` names the chains in the same nftables table as ``chain``. Their names reveal whether ufw
+    manages the table.
     """
     if chain.table == FIREWALLD:
         return trust_bridges()

@@ -20,7 +20,7 @@ _NEUTRAL_EXTENSIONS = {"comment", "LOG", "NFLOG"}
 
 
 class Verdict(NamedTuple):
-    """Whether a chain accepts a packet, and which rule decided that."""
+    """Whether an nftables chain accepts a packet, and which rule decided that."""
 
     accepted: bool
     rule: Rule | None = None  # the rule that decided; None for the chain's policy
@@ -38,7 +38,7 @@ def denies_by_default(chain: Mapping[str, Any], rules: Sequence[Rule]) -> bool:
 
 
 def tests_source(rule: Rule) -> bool:
-    """Return whether a rule has a condition on the source address."""
+    """Return whether an nftables rule has a condition on the source address."""
     return any(
         _field(part["match"]["left"]).endswith(" saddr") for part in _significant(rule) if "match" in part
     )
