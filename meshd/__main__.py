@@ -42,9 +42,10 @@ def main(argv: list[str] | None = None) -> int:
         help="check the configuration, the keyring and cluster.toml, then exit",
     )
     parser.add_argument("--version", action="version", version=f"meshd {__version__}")
-    # Internal option: runs the helper process in docker/namesender.py.
+    # Internal option: runs the helper process that sends container names to the daemon
+    # (docker/namesender.py).
     parser.add_argument("--docker-names", action="store_true", help=argparse.SUPPRESS)
-    # Internal option: runs the command in docker/synccommand.py.
+    # Internal option: updates Docker's networks to match meshd's (docker/synccommand.py).
     parser.add_argument("--docker-sync", action="store_true", help=argparse.SUPPRESS)
     options = parser.parse_args(argv)
     # An empty path usually comes from an unset shell variable, and would mean the current directory.
@@ -83,7 +84,7 @@ def main(argv: list[str] | None = None) -> int:
 
 
 def _check_keys(keyring: Path) -> None:
-    """Validate the keyring and cluster.toml. They may be missing, so that --check works before setup."""
+    """Validate the keyring file and cluster.toml, if they exist. --check must also work before setup."""
     from meshd.storage import founding
     from meshd.wire.keys import parse_keyring
 

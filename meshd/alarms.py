@@ -20,8 +20,9 @@ class AlarmKind(msgspec.Struct, frozen=True):
     # The problem keeps the host from working, so `meshctl doctor` reports a failure instead of a warning.
     fatal: bool = False
     stops_allocation: bool = False  # the host gives out no addresses while the alarm is active
-    doubts_state: bool = False  # while the alarm is active, this host's stored records may be wrong
-    # The problem is a duplicate of something that must be unique, so it is published as a `conflict` event.
+    doubts_state: bool = False  # the alarm means that this host's stored records may be wrong
+    # True if the problem is a duplicate of something that must be unique, such as an address. The alarm is
+    # then published as a `conflict` event.
     conflict: bool = False
     # If set, reporting this kind raises no alarm, but clears the active alarm of the kind given here.
     ends: "AlarmKind | None" = None
@@ -36,7 +37,7 @@ class Alarm(msgspec.Struct, frozen=True):
 
     kind: AlarmKind
     summary: str  # what is wrong, on one line
-    hint: str = ""  # what to do, in words; printed directly before ``remedy``
+    hint: str = ""  # advice in words, which is printed directly before the command in ``remedy``
     remedy: str = ""  # a command line that the operator can paste, built with meshd.shell
     subject: str = ""  # distinguishes several active alarms of one kind; never a metric label
 

@@ -24,7 +24,7 @@ INCARNATION_MAX = 2**53
 
 # --- updates (spread/) ----------------------------------------------------------------------------------
 ITEM_MAX_BYTES = 64 * 1024
-SYNC_TIMEOUT_S = 30.0  # a stream without progress for this long is dropped
+SYNC_TIMEOUT_S = 30.0  # a TCP stream between hosts is closed after this long without progress
 
 # --- path MTU (node/pathmtu.py) -------------------------------------------------------------------------
 # The maximum number of hosts that one MTU alarm names, and of MTU alarms that `meshctl status` lists.
@@ -39,11 +39,12 @@ STREAM_RECORD_BYTES = 16 * 1024
 # The size limit for one batch of messages on a TCP stream. A batch must be able to hold the largest record,
 # or the keys and versions of 1,024 records.
 STREAM_BLOB_MAX_BYTES = ITEM_MAX_BYTES + 4096
-ARRAY_MAX = 1024  # maximum length of any array in a message, such as keys or published ports
+ARRAY_MAX = 1024  # maximum length of any array in a message, such as a list of record keys or published ports
 
 # --- state and addresses (state/) -------------------------------------------------------------------------
 BLOCK_SHARE = 8
-# The interval for resending a grant to its confirmer. It allows for a few round trips and two fdatasyncs.
+# How often a host resends a grant to a confirmer (a host that must store the grant before it is used). The
+# interval allows for a few round trips and two fdatasyncs.
 HOLD_RETRY_S = 0.5
 # The maximum number of grants in one request to a confirmer. Each grant's record adds 150 bytes.
 HOLD_IDS_MAX = 16
@@ -52,11 +53,12 @@ BLOCK_ASK_TIMEOUT_S = 2.0
 # The most times in a row that an address block can be passed on. A network's first grant has depth 0, and
 # each transfer adds 1.
 GRANT_DEPTH_MAX = 2
-# The same limit for a grant of one address. An address that has reached GRANT_DEPTH_MAX is normally returned
-# to an earlier owner, but if all of those have left, it must still be possible to pass it on.
+# The most times in a row that a grant of just one address can be passed on. After GRANT_DEPTH_MAX transfers,
+# the address is normally returned to an earlier owner. If all earlier owners have left, it must still be
+# possible to pass the address on, so this limit is higher.
 GRANT_DEPTH_MAX_ONE = 64
-# A host discards its endpoint tombstones (by raising its floor) once it has more than this many and they
-# outnumber its live endpoints.
+# A host discards the tombstones of its endpoints (by raising its floor) once there are more than this many,
+# and more tombstones than live endpoints.
 TOMBSTONES_MIN = 64
 VNI_MAX = 2**24 - 1
 BRIDGE_PREFIX_V4 = 24
@@ -74,11 +76,11 @@ UNUSABLE = tuple(
         ("ff00::/8", "multicast addresses"),
     )
 )
-"""Ranges from which no endpoint can have an address."""
+"""The IP ranges whose addresses cannot be assigned to endpoints."""
 MTU_DEFAULT = 1500  # Ethernet's MTU, used if no host has published its underlay MTU
 MTU_MIN_V4 = 576  # RFC 791: the size that every host must be able to receive
 MTU_MIN_V6 = 1280  # RFC 8200, section 5
-SUBNETS_MAX = 16  # per network; each subnet adds a grant, and a route in every container
+SUBNETS_MAX = 16  # maximum subnets per network; each adds a grant, and a route in every container
 
 # --- kernel (kernel/, runtime/reconcile.py) ---------------------------------------------------------------
 # Kernel entries written per sendmsg call. Batches of 5,000 were 5 times slower with 100,000 entries.
@@ -89,21 +91,24 @@ RECONCILE_S = 30.0  # how often the kernel is compared with the desired state if
 # The delay between a kernel event and the comparison that it triggers, so that a burst of events can end
 # first. This delay is most of the time that a repair takes.
 EVENT_SETTLE_S = 0.02
-# A periodic kernel comparison or underlay check waits at least this many times as long as the previous one
-# took, so each uses at most 0.1 % of a core. They can be slow: dumping a bridge's FDB takes quadratic time
-# (0.1 s for 66,000 entries, 2 s for 200,000), because the kernel rescans earlier entries for each buffer.
+# Two checks run periodically: the comparison of the kernel with the desired state, and the check of the
+# underlay. After each run, a check pauses for at least this many times the run's duration, so it uses at most
+# 0.1 % of a core. A run can be slow: dumping a bridge's FDB takes quadratic time (0.1 s for 66,000 entries,
+# 2 s for 200,000), because the kernel rescans earlier entries for each buffer.
 RECONCILE_REST = 1000.0
-# Even when events trigger them, full comparisons with the kernel wait at least this many times as long as the
-# previous one took. That limits them to 20 % of a core.
+# After a full comparison of the kernel with the desired state, the next one waits at least this many times
+# the comparison's duration, even if a kernel event triggers it. That limits comparisons to 20 % of a core.
 COMPARE_REST = 4.0
 VANISHED_GRACE_S = 30.0  # an endpoint is released once its device has been missing for this long
-# The standard port (RFC 7348). If a cluster uses another port, the names of its kernel objects include the
-# port number (plan/names.py).
+# The standard UDP port of VXLAN (RFC 7348). If a cluster uses another port, the names of the cluster's kernel
+# objects include the port number (plan/names.py).
 VXLAN_PORT = 4789
 GOSSIP_PORT = 7947  # Docker Swarm and Serf use 7946
 METRICS_PORT = 9947
-WIREGUARD_PORT = 17947  # for encrypted networks; a host's own WireGuard often uses 51820
-PUBLISHED_PORTS_MAX = 16_384  # per endpoint, enough for a media server; each is an nftables map element
+WIREGUARD_PORT = 17947  # UDP port for encrypted networks; WireGuard's usual 51820 may already be in use
+# The most ports that one endpoint may publish, enough for a media server; each port is an element of an
+# nftables map.
+PUBLISHED_PORTS_MAX = 16_384
 VXLAN_OVERHEAD_V4 = 50
 VXLAN_OVERHEAD_V6 = 70
 ROUTE_PROTOCOL = 109  # the protocol number that identifies meshd's addresses and routes in the kernel
@@ -118,13 +123,14 @@ LEAVE_ASK_S = 0.5  # how often a leaving host asks its successors again to confi
 
 
 # --- the local socket (api/) ----------------------------------------------------------------------------
-API_BODY_MAX_BYTES = 64 * 1024  # default limit on a request body; a socket may set its own
+API_BODY_MAX_BYTES = 64 * 1024  # default size limit of an HTTP request body; a server may set another
 API_HEADER_S = 2.0
 # The longest allowed socket path. unix(7) allows 107 bytes, but a socket is first created under a temporary
 # name that is 9 bytes longer.
 SUN_PATH_BYTES = 98
 API_READ_BYTES = 16 * 1024
-# A CNI request holds the plugin's input (up to 4 MiB) and the plugin's description of the namespace.
+# The size limit of a CNI request, which holds the CNI plugin's input (up to 4 MiB) and the plugin's
+# description of the container's network namespace.
 CNI_BODY_MAX_BYTES = 6 << 20
 
 
@@ -212,7 +218,7 @@ class LogSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Settings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The whole file. Every key has a default, so an empty file is a valid one."""
+    """The whole configuration file. Every setting has a default, so an empty file is valid."""
 
     host: HostSettings = HostSettings()
     gossip: GossipSettings = GossipSettings()
@@ -251,11 +257,11 @@ FORMS = {
     r"^Expected `str.*got `(int|float|bool)`": "write it in quotes",
     r"^Expected `array`, got `str`": "write it in brackets",
 }
-"""Hints for values of the wrong type, by pattern of msgspec's error message."""
+"""Maps a regular expression for msgspec's "wrong type" error to a hint on how to write the setting."""
 
 
 def _spell(table: object, name: str, words: Sequence[str]) -> None:
-    """Normalise a setting with a fixed set of values: "WARNING" and "Warn" both become "warning"."""
+    """Normalise the setting ``name`` of a TOML table to one of ``words``: "Warn" becomes "warning"."""
     value = table.get(name) if isinstance(table, dict) else None
     if isinstance(table, dict) and isinstance(value, str):
         word = {"warn": "warning"}.get(value.lower(), value.lower())
@@ -396,7 +402,7 @@ def is_interface(text: str) -> bool:
 
 
 def seeds_family(seeds: tuple[str, ...]) -> int:
-    """Return 4 or 6 if all seeds are addresses of that IP family, and otherwise 0.
+    """Return 4 or 6 if all seeds (the hosts to join) are addresses of that IP version, and otherwise 0.
 
     A host gossips over one family and cannot reach seeds of the other.
     """
@@ -405,7 +411,7 @@ def seeds_family(seeds: tuple[str, ...]) -> int:
 
 
 def _host_address(text: str, key: str, hint: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address:
-    """Parse an address at which other hosts can reach a host. Raises ConfigError."""
+    """Parse a host's underlay address, given in the setting ``key``. Raises ConfigError if it is unusable."""
     ip = _address(text, key)
     if ip.is_unspecified or ip.is_multicast:
         raise ConfigError(f"{key}: {ip} is not a usable host address", hint)

@@ -57,11 +57,13 @@ RESTART_ANNOUNCED_S = 30.0
 # with 100,000 endpoints, because the collector does not track records (model.py).
 GC_THRESHOLDS = (10_000, 2, 500)
 
-# The longest that the gossip timer may sleep, because it also runs the checks of event loop lag and clock
-# jumps. Probes normally wake it sooner, but an unhealthy host probes up to nine times less often.
+# The longest that the gossip timer may sleep. The same timer measures event loop lag and detects clock jumps,
+# so it must fire regularly. The failure detector's probes normally wake it sooner, but an unhealthy host
+# probes up to nine times less often.
 WOKEN_S = 1.1 * PROBE_PERIOD_S
 
-LEAVE_LINGER_S = 1.0  # after leaving, the daemon runs this long so that all hosts hear that it left
+# How long the daemon keeps running after `meshctl leave`, so that all hosts hear of the departure.
+LEAVE_LINGER_S = 1.0
 # The event loop releases the GIL at every system call, and may then wait this long to get it back from a
 # worker thread. With Python's default of 5 ms, those waits add up to 50 ms and more.
 SWITCH_INTERVAL_S = 0.001
@@ -104,7 +106,7 @@ async def _run(settings: Settings, source: Path) -> bool:
         host = await startup.replace_cloned_identity(settings, host, place, stack)
         cluster = startup.connect(settings, source, host, place, namespace, watch, watchdog)
         gc.freeze()  # the loaded objects are long-lived, so the collector can skip them
-        gc.enable()  # __main__.py disabled it
+        gc.enable()  # __main__.py paused garbage collection to speed up the start
         startup.report_state(cluster, host)
         facts = ownaddress.host_facts(cluster, place.underlay)
         await _serve(cluster, facts, passed, watchdog)
@@ -193,7 +195,7 @@ async def _gossip(cluster: Cluster) -> None:
 
 
 async def _unless_disk_fails(step: Callable[..., Awaitable[object]], *args: object) -> None:
-    """Run a start-up step that writes to disk, and only log it if the disk is unavailable.
+    """Run a start-up step that writes to disk. If the write fails, log the error and carry on.
 
     A host with a full disk still serves its existing state. Housekeeping repeats the step later.
     """
@@ -233,7 +235,8 @@ async def _until_stopped(cluster: Cluster) -> None:
         nursery.start_soon(signalled, nursery.cancel_scope)
         await cluster.left.wait()
         await cluster.reconciler.settled()
-        await trio.sleep(LEAVE_LINGER_S)  # stay to answer peers that are still waiting for a confirmation
+        # Keep answering peers' requests for a moment after leaving the cluster.
+        await trio.sleep(LEAVE_LINGER_S)
         nursery.cancel_scope.cancel()
 
 

@@ -94,7 +94,8 @@ class KernelError(MeshdError):
     def __init__(
         self, what: str, hint: str = "", *, errno: int = 0, words: str = "", remedy: str = ""
     ) -> None:
-        self.problem = f"{what}: {words}" if words else what  # ``what`` without the remedy
+        # The error's description, without the command that fixes it.
+        self.problem = f"{what}: {words}" if words else what
         super().__init__(f"{self.problem}; run: {remedy}" if remedy else self.problem, hint)
         self.errno = errno  # a positive number, although netlink reports it as negative
         self.words = words  # the kernel's own error message (netlink extack), or strerror

@@ -21,7 +21,10 @@ class Metric(NamedTuple):
 
 
 class Feature(NamedTuple):
-    """A feature. Its routes and metrics are static, so that the manual can list them without a daemon."""
+    """The hooks, HTTP routes and metrics that one package adds to the daemon.
+
+    Routes and metrics are static, so that the manual can list them without a running daemon.
+    """
 
     hooks: Callable[[Cluster], Hooks]  # creates the feature's state for one daemon, without any I/O
     routes: Sequence[Route] = ()

@@ -1,4 +1,4 @@
-"""The daemon's features. A feature may use those listed before it, and its hooks run after theirs."""
+"""The daemon's features. A feature may use the features listed before it, whose hooks also run first."""
 
 from meshd.addresses.feature import FEATURE as ADDRESSES
 from meshd.bridges.feature import FEATURE as BRIDGES

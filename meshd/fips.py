@@ -33,7 +33,7 @@ ALGORITHMS: dict[str, Callable[[], object]] = {"BLAKE2b": _blake2b, "X25519": _x
 
 
 def check() -> None:
-    """Raise Unavailable if one of the algorithms does not work."""
+    """Raise Unavailable if a cryptographic algorithm that meshd needs does not work."""
     for name, attempt in ALGORITHMS.items():
         try:
             attempt()

@@ -13,7 +13,7 @@ from meshd.runtime.hooks import Job
 
 log = structlog.get_logger()
 
-HOUSEKEEPING_S = 5.0  # minimum interval between rounds
+HOUSEKEEPING_S = 5.0  # minimum interval between two rounds of the periodic jobs
 
 REST, REST_AT_MOST_S = 1000.0, 30.0
 """After each round, sleep for REST times the CPU time that it used, up to REST_AT_MOST_S. A round visits
@@ -22,7 +22,7 @@ every network and endpoint, so with 1,000 of them a fixed interval would constan
 
 
 async def run(jobs: Sequence[Job], in_sync: Callable[[float], bool]) -> None:
-    """Run the jobs in rounds until cancelled. ``in_sync`` says whether this host agrees with its peers."""
+    """Run the jobs in rounds until cancelled. ``in_sync`` says if this host's records match its peers'."""
     last_run = [trio.current_time()] * len(jobs)
     rest = HOUSEKEEPING_S
     while True:
@@ -44,5 +44,5 @@ async def _attempt(job: Job) -> None:
 
 
 def rest_after(used: float) -> float:
-    """Return the pause after a round that used ``used`` seconds of CPU time."""
+    """Return how long to pause after a round of periodic jobs that took ``used`` seconds of CPU time."""
     return max(HOUSEKEEPING_S, min(REST * used, REST_AT_MOST_S))

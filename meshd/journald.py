@@ -19,13 +19,13 @@ PRIORITIES = {"debug": 7, "info": 6, "warning": 4, "error": 3, "exception": 3, "
 
 
 class Entry(bytes):
-    """One datagram for the journal. ``line`` is its readable message."""
+    """One log entry, encoded as a datagram for journald. ``line`` is the entry's readable message."""
 
     line: str
 
 
 def connect(environment: Mapping[str, str]) -> socket.socket | None:
-    """Return a socket to the journal if stderr is connected to it ($JOURNAL_STREAM), or else None.
+    """Return a socket to journald, or None if stderr does not go to journald ($JOURNAL_STREAM).
 
     See systemd.exec(5).
     """
@@ -63,7 +63,7 @@ def entry(event: Mapping[str, Any]) -> Entry:
 
 
 def send(sock: socket.socket, made: Entry) -> None:
-    """Send an entry, or print it to stderr if it is too large for a datagram or the queue is full."""
+    """Send a log entry to journald. If it is too large or journald's queue is full, print it to stderr."""
     try:
         sock.send(made, socket.MSG_DONTWAIT)
     except OSError:

@@ -28,7 +28,7 @@ class _Output:
         self.level = logging.INFO
         self.render: Processor = structlog.processors.JSONRenderer()
         self.journal: socket.socket | None = None
-        self._said: dict[str, float] = {}  # when each line marked ``seldom`` was last written
+        self._said: dict[str, float] = {}  # when each log line with ``seldom=True`` was last written
 
     def use(self, settings: LogSettings) -> None:
         """Apply the level and format in ``settings``."""

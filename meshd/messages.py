@@ -25,7 +25,7 @@ MemberState = Annotated[int, msgspec.Meta(ge=0, le=3)]
 
 
 class View(msgspec.Struct, frozen=True, array_like=True):
-    """The sender's view of the receiver, which lets a wrongly suspected host refute the suspicion.
+    """The sender's opinion of the receiver's state, which lets a wrongly suspected receiver refute it.
 
     See SWIM 4.2 and the buddy system in Lifeguard IV-C.
     """
@@ -67,7 +67,7 @@ class Nack(msgspec.Struct, frozen=True, array_like=True, tag=4):
 
 
 class IndirectAck(msgspec.Struct, frozen=True, array_like=True, tag=5):
-    """The helper's report that the target of PingReq ``nonce`` answered."""
+    """Tells the sender of the PingReq with this ``nonce`` that the target answered the helper's ping."""
 
     nonce: U64
 
@@ -103,7 +103,7 @@ class News(msgspec.Struct, frozen=True, array_like=True, tag=8):
 
 
 class Stamp(msgspec.Struct, frozen=True, array_like=True):
-    """A record's key, and the version of the record that the sender has."""
+    """Names a record by its key, and states which version of it the sender has."""
 
     kind: Annotated[int, msgspec.Meta(ge=0, le=31)]
     id: Id16
@@ -111,7 +111,7 @@ class Stamp(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Announce(msgspec.Struct, frozen=True, array_like=True, tag=9):
-    """Announces records that are too large for a datagram. A host that lacks one fetches it over a stream."""
+    """Announces records that are too large for a datagram. A host that lacks them fetches them by TCP."""
 
     stamps: Annotated[tuple[Stamp, ...], msgspec.Meta(max_length=MAX_KEYS_PER_MESSAGE)]
 
@@ -129,9 +129,10 @@ class Buckets(msgspec.Struct, frozen=True, array_like=True, tag=10):
 
 
 class Stamps(msgspec.Struct, frozen=True, array_like=True, tag=11):
-    """Anti-entropy, step 2: the key and version of each record that the sender has in ``buckets``.
+    """Anti-entropy, step 2: lists the key and version of each of the sender's records in ``buckets``.
 
-    ``count`` is the total number of buckets.
+    The records are divided by id into ``count`` hash buckets, and ``buckets`` holds the numbers of some of
+    them.
     """
 
     count: Annotated[int, msgspec.Meta(ge=1, le=MAX_BUCKETS)]
@@ -140,7 +141,10 @@ class Stamps(msgspec.Struct, frozen=True, array_like=True, tag=11):
 
 
 class Want(msgspec.Struct, frozen=True, array_like=True, tag=12):
-    """Anti-entropy, step 3: requests these records. The answer is News, followed on a stream by Done."""
+    """Anti-entropy, step 3: requests the records with these keys.
+
+    The receiver sends the records in News messages. On a TCP stream, a Done message follows them.
+    """
 
     keys: Annotated[
         tuple[tuple[Annotated[int, msgspec.Meta(ge=0, le=31)], Id16], ...],
@@ -151,8 +155,8 @@ class Want(msgspec.Struct, frozen=True, array_like=True, tag=12):
 class BlockAsk(msgspec.Struct, frozen=True, array_like=True, tag=13):
     """Requests part of the receiver's address space in ``network``. Answered by BlockAnswer.
 
-    With ``exact``, the request is for the indices ``[start, start+size)``. Otherwise it is for any ``size``
-    indices in the same address range as ``start``.
+    With ``exact``, the request is for the address indices ``[start, start+size)``. Otherwise it is for any
+    ``size`` indices in the same address range as ``start``.
     """
 
     request: U64
@@ -163,7 +167,10 @@ class BlockAsk(msgspec.Struct, frozen=True, array_like=True, tag=13):
 
 
 class BlockAnswer(msgspec.Struct, frozen=True, array_like=True, tag=14):
-    """Answers BlockAsk or SubnetAsk with grants, which the sender has on disk, or a one-line ``refusal``."""
+    """Answers a BlockAsk or SubnetAsk with ``grants``, or with a one-line ``refusal``.
+
+    The sender has written the grants to disk before it answers.
+    """
 
     request: U64
     grants: Annotated[tuple[Item, ...], msgspec.Meta(max_length=16)]
@@ -171,7 +178,7 @@ class BlockAnswer(msgspec.Struct, frozen=True, array_like=True, tag=14):
 
 
 class SubnetAsk(msgspec.Struct, frozen=True, array_like=True, tag=21):
-    """Asks the creator of ``network`` to add subnets (CIDR text, IPv4 first) with their gateways.
+    """Asks the host that created ``network`` to add subnets (CIDR text, IPv4 first) and their gateways.
 
     Answered by a BlockAnswer with the grant that adds them.
     """
@@ -185,8 +192,9 @@ class SubnetAsk(msgspec.Struct, frozen=True, array_like=True, tag=21):
 class Hold(msgspec.Struct, frozen=True, array_like=True, tag=22):
     """Asks a confirmer whether it has these grants on disk and knows no conflicting grant.
 
-    The owner sends the grants along as News. The confirmer answers Held once both are true, and otherwise
-    stays silent (state/addresses/confirm.py).
+    A confirmer is a host that must store a grant before the new owner may use the addresses. The owner also
+    sends the grants' records, in a News message. The confirmer answers Held once both conditions are true,
+    and otherwise stays silent (state/addresses/confirm.py).
     """
 
     grants: Annotated[tuple[Id16, ...], msgspec.Meta(max_length=HOLD_IDS_MAX)]
@@ -217,7 +225,10 @@ class RowsTold(msgspec.Struct, frozen=True, array_like=True, tag=25):
 
 
 class SyncOpen(msgspec.Struct, frozen=True, array_like=True, tag=15):
-    """Opens a full anti-entropy sync on a stream. ``buckets`` is the sender's number of hash buckets."""
+    """Opens a full anti-entropy sync on a TCP stream.
+
+    ``buckets`` is the number of hash buckets into which the sender divides its records.
+    """
 
     buckets: Annotated[int, msgspec.Meta(ge=1, le=MAX_BUCKETS)]
     digest: Digest
@@ -230,14 +241,17 @@ class StreamPing(msgspec.Struct, frozen=True, array_like=True, tag=16):
 
 
 class StreamPong(msgspec.Struct, frozen=True, array_like=True, tag=17):
-    """Answers StreamPing. ``seen`` is the ping's packed source address; older versions send b""."""
+    """Answers StreamPing.
+
+    ``seen`` is the packed IP address from which the ping arrived. Older meshd versions leave it empty.
+    """
 
     nonce: U64
     seen: Annotated[bytes, msgspec.Meta(max_length=16)] = b""
 
 
 class Query(msgspec.Struct, frozen=True, array_like=True, tag=26):
-    """First message of a stream: an operator's query from another host. Answered by Reply.
+    """First message of a TCP stream: a query that an operator ran on the sending host. Answered by Reply.
 
     ``name`` selects the handler (hosts/queries.py), and ``body`` is JSON.
     """
@@ -255,7 +269,7 @@ class Reply(msgspec.Struct, frozen=True, array_like=True, tag=27):
 
 
 class Done(msgspec.Struct, frozen=True, array_like=True, tag=18):
-    """The sender has nothing more to say in this phase of a stream."""
+    """Ends the sender's part of the current phase of an exchange on a TCP stream."""
 
 
 class MtuProbe(msgspec.Struct, frozen=True, array_like=True, tag=19):
@@ -277,7 +291,7 @@ class MtuAck(msgspec.Struct, frozen=True, array_like=True, tag=20):
 class PathAsk(msgspec.Struct, frozen=True, array_like=True, tag=28):
     """Asks whether the test packet with this nonce has arrived through ``network``'s tunnel (monitor/).
 
-    ``last`` means that all earlier probes were lost, so the path is broken if this probe was lost too.
+    ``last`` means that all earlier test packets were lost, so the path is broken if this packet was lost too.
     """
 
     nonce: Annotated[bytes, msgspec.Meta(min_length=5, max_length=5)]
@@ -286,7 +300,7 @@ class PathAsk(msgspec.Struct, frozen=True, array_like=True, tag=28):
 
 
 class PathAnswer(msgspec.Struct, frozen=True, array_like=True, tag=29):
-    """Answers PathAsk."""
+    """Tells the sender of a PathAsk whether its test packet has arrived."""
 
     nonce: Annotated[bytes, msgspec.Meta(min_length=5, max_length=5)]
     arrived: bool

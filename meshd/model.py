@@ -20,7 +20,7 @@ import msgspec
 T = TypeVar("T")
 
 ID_BYTES = 16
-"""Hosts, sessions, networks, endpoints and grants are named by 128 bits."""
+"""The length of the ids of hosts, sessions, networks, endpoints and grants."""
 
 HostId = bytes
 SessionId = bytes
@@ -39,7 +39,8 @@ Mac = Annotated[bytes, msgspec.Meta(min_length=6, max_length=6)]
 IfName = Annotated[str, msgspec.Meta(min_length=1, max_length=15)]
 Signature = Annotated[bytes, msgspec.Meta(max_length=64)]
 PublicKey = Annotated[bytes, msgspec.Meta(max_length=32)]
-Proof = Annotated[bytes, msgspec.Meta(max_length=128)]  # a record's signer and signature (wire/proofs.py)
+# Who signed a record, and the signature (wire/proofs.py).
+Proof = Annotated[bytes, msgspec.Meta(max_length=128)]
 
 
 class Rng(Protocol):
@@ -98,31 +99,33 @@ class Kind(enum.IntEnum):
     """
 
     MEMBER = 1  # a host's membership. id: host id; version: (incarnation, Rank, session)
-    HOST = 2  # a host's lasting facts. id: host id; version: (floor, counter, host id)
+    HOST = 2  # a host's facts that outlast a restart. id: host id; version: (floor, counter, host id)
     NETWORK = 3  # id: network id; tombstones are permanent
     ENDPOINT = 4  # id: endpoint id; version: (endpoint incarnation, counter, writer)
     GRANT = 5  # id: hash of the grant; never changed or deleted
     FORGOTTEN = 6  # id: host id; the host was removed and can never rejoin; has no tombstone
-    RECORD = 7  # id: hash of name and address; a name that an operator gave to an address
-    # Identifies the current ring key, and is never deleted. The id is 16 zero bytes, and the version is
-    # (number of expulsions, unix ms, creator).
+    RECORD = 7  # a DNS record that an operator added. id: hash of its name and address
+    # Identifies the current ring key, and is never deleted. The record's id is 16 zero bytes, and its version
+    # is (number of expulsions, Unix time in ms, id of the host that created the key).
     RING_KEY = 8
     ROLL = 9  # id: hash of its content; the hosts and records that stay after an expulsion; never deleted
     ADMISSION = 10  # id: host id; states that a member admitted that host; never deleted
-    SERVICE = 11  # id: hash of network and name; version (creation, update, writer)
-    RULE = 12  # id: hash of its content; traffic that isolated endpoints may send and receive
+    SERVICE = 11  # a load-balanced service. id: hash of network and name; version: (creation, update, writer)
+    RULE = 12  # a policy rule, which allows traffic of isolated endpoints. id: hash of its content
     ISOLATION = 13  # id: hash of its content; blocks some endpoints' traffic unless a RULE allows it
     LOCAL_NETWORK = 32  # a `bridge` network: exists on this host only
     LOCAL_ENDPOINT = 33  # an endpoint on a `bridge` network
-    ATTACHMENT = 34  # id: endpoint id; which namespace and link a local endpoint has
-    LOCAL_BRIDGE = 35  # a bridge that an operator made for the LAN, and its ports
+    ATTACHMENT = 34  # a local endpoint's network namespace and devices. id: endpoint id
+    LOCAL_BRIDGE = 35  # a LAN bridge that an operator created, and the NICs that are its ports
     DOCKER_NETWORK = 36  # id: hash of Docker's network id; maps a Docker network to a meshd network
-    CONFIRMED = 37  # id: grant id; marks a grant to this host that every confirmer has stored
+    # Marks a grant to this host as usable, because every confirmer has stored it. id: grant id.
+    CONFIRMED = 37
     INVITATION = 38  # id: hash of its secret; a join token that this host issued
     TAKEOVER = 39  # id: grant id; marks a grant by which this host took over a forgotten host's block
-    NOTICED = 40  # id: host id; written only by earlier versions
-    # Lists the peers that this host must compare its state with, in case that state was restored from a
-    # backup. The id is this host's id.
+    # When this host learnt that a host was forgotten; only earlier meshd versions write it. id: host id.
+    NOTICED = 40
+    # Lists the peers with which this host must compare its records before it grants addresses, in case its
+    # disk was restored from a backup. The record's id is this host's id.
     UNCHECKED = 45
     LOCAL_SERVICE = 41  # a SERVICE of a `bridge` network
     LOCAL_RULE = 43  # a RULE of a `bridge` network
@@ -148,14 +151,18 @@ class Version(NamedTuple):
 
 
 MOVED = 1 << 32
-"""The initial ``Version.counter`` of an endpoint that has moved from another host. Its tombstone is kept
-forever. Otherwise the former host's record of it, which the new host's floor does not void, could reappear
-(state/store.py).
+"""The initial ``Version.counter`` of an endpoint that has moved from another host.
+
+The tombstone of such an endpoint is kept forever. Without the tombstone, the former host's record of the
+endpoint could reappear, because the new host's floor does not void that record (state/store.py).
 """
 
 
 class Rank(enum.IntEnum):
-    """``Version.counter`` of a MEMBER item: at one incarnation, failed beats alive and left beats failed."""
+    """The ``Version.counter`` of a membership record, which encodes the host's state.
+
+    Among records with the same incarnation, "failed" overrides "alive", and "left" overrides both.
+    """
 
     ALIVE = 0
     FAILED = 1
@@ -165,8 +172,8 @@ class Rank(enum.IntEnum):
 class Extensible(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """Base class of record bodies, which newer versions may extend."""
 
-    # Unknown trailing fields from a newer version, in order. msgspec.structs.replace preserves them; a newly
-    # built body has none.
+    # Trailing fields that a newer meshd version wrote and this version does not know, in order.
+    # msgspec.structs.replace preserves them; a newly built record body has none.
     rest: tuple[Any, ...] = ()
 
 
@@ -174,8 +181,8 @@ class MemberFacts(Extensible, frozen=True, array_like=True, gc=False):
     """A host's description of itself, valid for one run of its daemon.
 
     A record that declares a host failed or left carries these facts too, so that a receiver that never saw
-    the host alive can identify it. So do Suspect messages, which must fit in one datagram: keep this struct
-    small.
+    the host alive can identify it. Suspect messages also carry them and must fit in one datagram, so keep
+    this struct small.
     """
 
     name: Name
@@ -188,19 +195,19 @@ class MemberFacts(Extensible, frozen=True, array_like=True, gc=False):
     key: PublicKey = b""
     # The public key that verifies the host's signatures on records. Older versions send b"".
     signer: PublicKey = b""
-    # The optional features that this run's version supports (state/capabilities.py).
+    # The optional capabilities of the meshd version that the host is running (state/capabilities.py).
     features: Annotated[tuple[Name, ...], msgspec.Meta(max_length=64)] = ()
 
 
 class HostFacts(Extensible, frozen=True, array_like=True, gc=False):
     """A host's description of itself that persists across restarts. Only that host writes it.
 
-    Fields that a later version added stay in the record after a downgrade. A fact that is true only while
-    that version runs therefore belongs in MemberFacts.
+    If a host is downgraded, fields that the newer meshd version added stay in this record. So a fact that
+    holds only while a particular version runs belongs in MemberFacts, which is rewritten at each start.
     """
 
     name: Name
-    vtep: PackedIp  # source address of its VXLAN traffic
+    vtep: PackedIp  # the source address of the host's VXLAN packets
     vxlan_port: Port
     # The MTU of the interface that has the VTEP address.
     underlay_mtu: U16
@@ -210,14 +217,15 @@ class HostFacts(Extensible, frozen=True, array_like=True, gc=False):
     routes: Annotated[tuple[Short, ...], msgspec.Meta(max_length=64)] = ()
     draining: bool = False  # the host accepts no new endpoints
     card: Short = ""  # name of the interface that has the host's address
-    # The MAC of the host's interface or of the NIC beneath it, or b"". It identifies a reinstalled machine.
+    # The MAC of the host's underlay interface or of the NIC beneath it, or b"" if unknown. It lets meshd
+    # recognise a machine that was reinstalled.
     hardware: Annotated[bytes, msgspec.Meta(max_length=32)] = b""
     # The operator's public key. The host accepts expulsions signed with it.
     operator: PublicKey = b""
     # The host's public WireGuard key, and the UDP port at which other hosts reach its tunnel.
     tunnel: PublicKey = b""
     tunnel_port: U16 = 0
-    # Earlier operator keys. The host still accepts expulsions that were signed with them.
+    # The operator's earlier public keys. The host still accepts expulsions that were signed with them.
     former_operators: Annotated[tuple[PublicKey, ...], msgspec.Meta(max_length=16)] = ()
 
 
@@ -226,8 +234,8 @@ class Subnet(msgspec.Struct, frozen=True, array_like=True):
 
     cidr: Short
     gateway: Short  # every host uses this same gateway address
-    # The index of the subnet's network address. The address at offset n in the subnet has the index start + n
-    # (state/addresses/layout.py).
+    # The address index of the subnet's first address. The address at offset n in the subnet has the index
+    # start + n (state/addresses/layout.py).
     start: U64 = 0
 
 
@@ -239,7 +247,7 @@ class Network(Extensible, frozen=True, array_like=True):
     # The subnets that the network was created with. Subnets added later are recorded in ``Grant.opens``.
     subnets: Annotated[tuple[Subnet, ...], msgspec.Meta(max_length=16)]
     vni: U32 = 0  # 0 for networks without VXLAN
-    mtu: U16 = 0  # of the containers' interfaces, in bytes
+    mtu: U16 = 0  # the MTU of the containers' interfaces, in bytes
     internal: bool = False
     creator: Annotated[bytes, msgspec.Meta(max_length=16)] = b""
     created_ms: U64 = 0
@@ -250,7 +258,8 @@ class Network(Extensible, frozen=True, array_like=True):
         dict[Short, Annotated[str, msgspec.Meta(max_length=1024)]], msgspec.Meta(max_length=64)
     ] = {}
     removing: bool = False
-    # If set, each host with containers on the network attaches itself too, so that it can reach them.
+    # If set, each host that has containers on the network also gets an endpoint on it (--host-access), so
+    # that the host can reach the containers.
     host_access: bool = False
     broadcast: bool = False  # broadcast and multicast frames reach all endpoints
     proof: Proof = b""
@@ -262,25 +271,28 @@ class Endpoint(Extensible, frozen=True, array_like=True, gc=False):
     network: Id16
     host: Id16
     name: Name
-    index: U64  # the position of its addresses within the network; one index covers IPv4 and IPv6
-    # IPv4 before IPv6.
+    # The number of the endpoint's addresses within the network; one index stands for an IPv4 and an IPv6
+    # address.
+    index: U64
+    # The endpoint's addresses, IPv4 before IPv6.
     ips: Annotated[tuple[PackedIp, ...], msgspec.Meta(max_length=8)]
     mac: Mac
     ifname: IfName
     aliases: Annotated[tuple[Name, ...], msgspec.Meta(max_length=64)] = ()
     published: Annotated[tuple[Short, ...], msgspec.Meta(max_length=1024)] = ()
     created_ms: U64 = 0
-    # The index of each address in ``ips``. Empty unless they differ from ``index``, as they can if the
-    # addresses were requested explicitly (state/addresses/singles.py).
+    # The address index of each address in ``ips``, or empty if they all have the index ``index``. The indices
+    # can differ if the addresses were requested explicitly (state/addresses/singles.py).
     apart: Annotated[tuple[U64, ...], msgspec.Meta(max_length=8)] = ()
     # Only for ipvlan modes l3 and l3s: the parent interface's addresses, with prefix length. Other hosts use
     # them as gateways to this endpoint.
     next_hops: Annotated[tuple[Short, ...], msgspec.Meta(max_length=8)] = ()
-    # Sorted "key=value" strings (state/labels.py).
+    # The endpoint's labels, as sorted "key=value" strings (state/labels.py).
     labels: Annotated[tuple[Short, ...], msgspec.Meta(max_length=64)] = ()
-    # More labels may follow, because Docker reveals a container's labels only after it has started.
+    # True while more labels may be added, because Docker reveals a container's labels only after the
+    # container has started.
     labels_pending: bool = False
-    # The container's condition according to its runtime (state/readiness.py).
+    # The container's health, as its container runtime reports it (state/readiness.py).
     health: Annotated[str, msgspec.Meta(max_length=16)] = ""
     # The names of the services whose health check this endpoint passes (``passing``) or fails (``failing``).
     passing: Annotated[tuple[Name, ...], msgspec.Meta(max_length=1024)] = ()
@@ -291,9 +303,9 @@ class Endpoint(Extensible, frozen=True, array_like=True, gc=False):
 class Released(Extensible, frozen=True, array_like=True, gc=False):
     """The body of an endpoint's tombstone.
 
-    ``index`` is the endpoint's address index, which is not reused for a while. If its IPv4 and IPv6 addresses
-    were allocated separately, ``index`` is a hash of one of them instead (state/addresses/singles.py,
-    known_by).
+    ``index`` is the endpoint's address index, which is not reused for a while. If the endpoint's IPv4 and
+    IPv6 addresses have different indices, ``index`` holds a hash of one of the addresses instead
+    (``known_by`` in state/addresses/singles.py).
     """
 
     network: Id16
@@ -312,7 +324,9 @@ class Removed(Extensible, frozen=True, array_like=True, gc=False):
 
 
 class Grant(Extensible, frozen=True, array_like=True, gc=False):
-    """Assigns the block ``[start, start + size)`` of a network's indices (state/addresses/grants.py).
+    """Transfers a block of a network's addresses from host ``donor`` to host ``owner``.
+
+    The block is the address indices ``[start, start + size)`` (state/addresses/grants.py).
 
     In a network's first (genesis) grant, both donor and owner are the network's creator.
     """
@@ -322,7 +336,8 @@ class Grant(Extensible, frozen=True, array_like=True, gc=False):
     size: Annotated[int, msgspec.Meta(ge=1, le=2**63 - 1)]
     owner: Id16
     donor: Id16
-    # Id of the grant that gave ``donor`` the range containing this block. Zeros in a network's first grant.
+    # The id of the earlier grant by which ``donor`` received these addresses. Zeros in a network's first
+    # grant.
     parent: Id16
     # The hosts that inherit a forgotten host's blocks. Set only in the network's first grant.
     successors: Annotated[tuple[Id16, ...], msgspec.Meta(max_length=2)] = ()
@@ -339,11 +354,12 @@ class Forgotten(Extensible, frozen=True, array_like=True, gc=False):
     name: Name
     by: Name  # the host on which the operator ran the command
     at_ms: U64 = 0  # unix milliseconds
-    # Only for an expulsion: the number of expulsions including this one, and the operator's signature
-    # (wire/hostkeys.py).
+    # Set only if the host was expelled. ``number`` counts the expulsions so far, including this one, and
+    # ``signature`` is the operator's signature of the expulsion (wire/hostkeys.py).
     number: U64 = 0
     signature: Signature = b""
-    roll: Annotated[bytes, msgspec.Meta(max_length=16)] = b""  # id of the expulsion's roll, if it has one
+    # The id of the expulsion's roll (the list of hosts that stay), or b"" if there is none.
+    roll: Annotated[bytes, msgspec.Meta(max_length=16)] = b""
     proof: Proof = b""
 
 
@@ -351,10 +367,11 @@ class Roll(Extensible, frozen=True, array_like=True, gc=False):
     """The hosts and records that stay after an expulsion, as the operator signed them (wire/rolls.py)."""
 
     expelled: Id16
-    salt: Id16  # the key for the keyed hashes in ``hosts`` and ``records``
+    salt: Id16  # the random key for the keyed hashes by which the roll lists hosts' public keys and records
     after: bytes  # ids of the rolls that this one replaces, concatenated
-    hosts: bytes  # for each host: its id, and hashes of its host key and signing key
-    records: bytes  # hashes of the records that stay valid although none of ``hosts`` signed them
+    hosts: bytes  # for each host that stays: its id, and hashes of its public encryption and signing keys
+    # Hashes of the records that stay valid, although their signer is not among the hosts that stay.
+    records: bytes
     signature: Signature = b""
 
 
@@ -362,7 +379,8 @@ class Admission(Extensible, frozen=True, array_like=True, gc=False):
     """A member's statement that a host had a valid token or the current ring key."""
 
     key: PublicKey  # the admitted host's public key for receiving ring keys
-    signer: PublicKey  # its public signing key; b"" until its member record has arrived
+    # The admitted host's public signing key; b"" until that host's membership record has arrived.
+    signer: PublicKey
     by: Id16  # the member that admitted the host
     at_ms: U64  # unix milliseconds
     token: Short = ""  # id of the join token that the host used; "" if it used the ring key itself
@@ -373,15 +391,16 @@ class RingKeyFacts(Extensible, frozen=True, array_like=True, gc=False):
     """Identifies the cluster's current ring key. Hosts request the key itself from each other."""
 
     key_id: U16
-    check: Annotated[bytes, msgspec.Meta(max_length=16)]  # hash of the key
-    # Hash of the expelled hosts that the key's creator knew of. If more hosts turn out to be expelled, the
-    # key must be replaced.
+    check: Annotated[bytes, msgspec.Meta(max_length=16)]  # a hash of the ring key
+    # A hash of the expelled hosts that were known to the host that created the ring key. If more hosts turn
+    # out to be expelled, the ring key must be replaced.
     without: Annotated[bytes, msgspec.Meta(max_length=16)] = b""
     # The most recently expelled host, and the operator's signature of that expulsion. The signature covers
     # the number of expulsions, so no host can forge that number in this record's version.
     expelled: Annotated[bytes, msgspec.Meta(max_length=16)] = b""
     signature: Signature = b""
-    # Hash of the rolls that the key's creator knew of. Versions without rolls write b"".
+    # A hash of the rolls (signed lists of the hosts that stay after an expulsion) that were known to the host
+    # that created the ring key. meshd versions that predate rolls write b"".
     rolls: Annotated[bytes, msgspec.Meta(max_length=16)] = b""
     proof: Proof = b""
 
@@ -399,41 +418,46 @@ class Service(Extensible, frozen=True, array_like=True, gc=False):
 
     network: Id16
     name: Name  # lower case
-    index: U64  # the position of its virtual addresses within the network
-    ips: Annotated[tuple[PackedIp, ...], msgspec.Meta(max_length=8)]  # derived from ``index``
-    creator: Id16  # the host that allocated the index, and gets it back when the service is removed
-    # The id of the grant that reserves ``index`` for this service; b"" on a `bridge` network.
+    index: U64  # the address index of the service's virtual addresses within the network
+    ips: Annotated[tuple[PackedIp, ...], msgspec.Meta(max_length=8)]  # the service's virtual addresses
+    # The host that allocated the service's addresses, and gets them back when the service is removed.
+    creator: Id16
+    # The id of the grant that reserves the service's addresses; b"" on a `bridge` network.
     grant: Annotated[bytes, msgspec.Meta(max_length=16)] = b""
     created_ms: U64 = 0
-    ports: Annotated[tuple[Short, ...], msgspec.Meta(max_length=256)] = ()  # as in "80:8000/tcp"
+    # Service port and backend port, as in "80:8000/tcp".
+    ports: Annotated[tuple[Short, ...], msgspec.Meta(max_length=256)] = ()
     # The labels that an endpoint must have to be a backend. If empty, the backends are the endpoints whose
     # name or alias is the service's name.
     selector: Annotated[tuple[Short, ...], msgspec.Meta(max_length=64)] = ()
-    published: Annotated[tuple[Short, ...], msgspec.Meta(max_length=256)] = ()  # as in "8080:80/tcp"
+    # Host port and service port, as in "8080:80/tcp".
+    published: Annotated[tuple[Short, ...], msgspec.Meta(max_length=256)] = ()
     check: Short = ""  # the health check, such as "tcp:80" (services/checkspec.py)
     affinity: bool = False  # connections from one client address all go to the same backend
     proof: Proof = b""
 
 
 class Rule(Extensible, frozen=True, array_like=True, gc=False):
-    """Allows connections from one selector to another (policy/selectors.py)."""
+    """Allows connections from the selector ``source`` to ``destination`` (policy/selectors.py)."""
 
     network: Id16
     source: Short
     destination: Short
-    ports: Annotated[tuple[Short, ...], msgspec.Meta(max_length=64)] = ()  # empty for all traffic
+    # The destination ports that the rule allows; if empty, it allows all traffic.
+    ports: Annotated[tuple[Short, ...], msgspec.Meta(max_length=64)] = ()
     proof: Proof = b""
 
 
 class Isolation(Extensible, frozen=True, array_like=True, gc=False):
-    """Restricts the endpoints of a selector, in one direction, to the traffic that rules allow."""
+    """Blocks incoming or outgoing traffic of the selected endpoints, unless a policy rule allows it."""
 
     network: Id16
     selector: Short
     egress: bool = False  # restrict the endpoints' outgoing connections instead of their incoming ones
     audit: bool = False  # traffic that no rule allows is only counted, not dropped
-    # Only in a tombstone: the ids and version counters of isolations that a host must have received before it
-    # lifts this one, so that endpoints are not left open in between (policy/records.py).
+    # Set only in a tombstone: the ids and version counters of other isolations. A host must have received
+    # those before it lifts the deleted isolation, so that no endpoint is unprotected in between
+    # (policy/records.py).
     after: Annotated[tuple[tuple[Id16, U64], ...], msgspec.Meta(max_length=1024)] = ()
     proof: Proof = b""
 
@@ -442,14 +466,15 @@ class Attachment(Extensible, frozen=True, array_like=True, gc=False):
     """The namespace and devices of a local endpoint. Never leaves this host."""
 
     boot_id: Short
-    # The namespace's SO_NETNS_COOKIE, which identifies it together with ``boot_id``. HOST_NETNS if the
-    # endpoint is the host itself. UNKNOWN_NETNS for Docker, which moves the interface into the container on
-    # its own.
+    # The network namespace's SO_NETNS_COOKIE, which identifies the namespace together with ``boot_id``. It is
+    # HOST_NETNS for an endpoint in the host's namespace (--host-access). It is UNKNOWN_NETNS for Docker,
+    # which moves the interface into the container without meshd's help.
     netns_cookie: U64
-    # The caller's name for the namespace. For Docker, it has the prefix "docker:".
+    # The network namespace's path, as given in the attach request. For Docker, it has the prefix "docker:".
     netns_path: Annotated[str, msgspec.Meta(max_length=4096)]
     ifname: IfName
-    # ``host_if`` stays in the host's namespace. The attaching program moves ``peer_if`` into the container.
+    # The names of the veth pair's two ends. ``host_if`` stays in the host's namespace, and the attaching
+    # program moves ``peer_if`` into the container.
     host_if: IfName
     peer_if: IfName
     # How the container runtime identifies the endpoint: "cni/NETWORK/CONTAINER/IFNAME",
@@ -469,15 +494,16 @@ class BridgePort(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     name: IfName
     mac: Mac
-    # ``configuration`` and ``before`` apply only during the boot ``boot_id``, and only while the NIC has the
-    # ifindex ``index`` and the bridge has ``bridge_index``.
+    # The boot, and the ifindexes of the NIC and the bridge, at which the NIC's configuration was saved. The
+    # saved configuration is valid only while all three values are unchanged.
     boot_id: Short
     index: U32
     bridge_index: U32 = 0
     # Unless the operator confirms the change by this time (CLOCK_BOOTTIME), the NIC is taken out of the
     # bridge again. 0 once confirmed.
     deadline_ms: U64 = 0
-    # When the NIC joined the bridge (CLOCK_BOOTTIME). Address lifetimes in ``configuration`` count from then.
+    # When the NIC joined the bridge (CLOCK_BOOTTIME). The lifetimes of the NIC's saved addresses count from
+    # this time.
     moved_ms: U64 = 0
     # The configuration that the NIC had before it joined the bridge, as netlink messages
     # (kernel/devices/configuration.py). ``before`` is the bridge's configuration at that time.
@@ -489,7 +515,7 @@ class Bridge(Extensible, frozen=True, array_like=True, gc=False):
     """An operator's bridge that puts containers and VMs directly on the LAN. Never leaves this host."""
 
     name: IfName
-    # The current MAC: the first port's, or the bridge's own.
+    # The bridge's current MAC, which is either that of its first NIC or one of its own.
     mac: Mac
     created_ms: U64 = 0
     ports: Annotated[tuple[BridgePort, ...], msgspec.Meta(max_length=64)] = ()
@@ -498,14 +524,14 @@ class Bridge(Extensible, frozen=True, array_like=True, gc=False):
 class Invitation(Extensible, frozen=True, array_like=True, gc=False):
     """A single-use or expiring join token that this host issued. Never leaves this host.
 
-    Its key can only be used to request the ring key.
+    The token contains a temporary key, with which a joining host can only request the ring key.
     """
 
     key_id: U16
     secret: Annotated[bytes, msgspec.Meta(min_length=32, max_length=32)]
-    once: bool = False  # admits only one host
+    once: bool = False  # the token admits only one host
     expires_ms: U64 = 0  # unix milliseconds; 0 for no expiry
-    # The hosts that joined with it.
+    # The hosts that have joined with this token.
     admitted: Annotated[tuple[Id16, ...], msgspec.Meta(max_length=1024)] = ()
     # Hash of the ring key when the token was created, so that rotating the key invalidates the token. Earlier
     # versions wrote b"".
@@ -521,9 +547,13 @@ class Noticed(Extensible, frozen=True, array_like=True, gc=False):
 
 
 class Unchecked(Extensible, frozen=True, array_like=True, gc=False):
-    """The members that this host knew when it last rebooted (node/freshness.py). Never leaves this host."""
+    """The peers with which this host must compare its records before it grants addresses. Host-local.
 
-    hosts: tuple[Id16, ...]  # empty once this host has compared its state with theirs
+    They are the members that this host knew at its last reboot, when its disk may have been restored from a
+    backup (node/freshness.py).
+    """
+
+    hosts: tuple[Id16, ...]  # empty once this host has compared its records with those of its peers
 
 
 class Takeover(Extensible, frozen=True, array_like=True, gc=False):
@@ -539,7 +569,7 @@ class Confirmed(Extensible, frozen=True, array_like=True, gc=False):
 
 
 HOST_NETNS = 0
-"""``Attachment.netns_cookie`` of an endpoint that is the host itself: no namespace has this cookie."""
+"""The ``Attachment.netns_cookie`` of a --host-access endpoint. No real namespace has this cookie."""
 
 
 class Opaque(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -549,11 +579,11 @@ class Opaque(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 UNKNOWN_NETNS = 2**63 - 1
-"""``Attachment.netns_cookie`` if only the caller knows the namespace. Real cookies count up from 1."""
+"""The ``Attachment.netns_cookie`` of a namespace that meshd does not know. Real cookies count up from 1."""
 
 
 class DockerNetwork(Extensible, frozen=True, array_like=True, gc=False):
-    """Maps a Docker network to a meshd network. Never leaves this host, as each engine has its own ids."""
+    """Maps a Docker network to a meshd network. Host-local, because Docker's ids differ on each host."""
 
     docker_id: Short
     # Id of the meshd network called ``name``. If b"", the meshd network is looked up by ``subnets`` instead.
@@ -561,11 +591,13 @@ class DockerNetwork(Extensible, frozen=True, array_like=True, gc=False):
     name: Name
     # The subnets as Docker knows them.
     subnets: Annotated[tuple[Subnet, ...], msgspec.Meta(max_length=8)]
-    # If the network is looked up by ``subnets``: the JSON request that recreates it when it is missing.
+    # Set only if the meshd network is identified by its subnets instead of its id: the JSON request that
+    # recreates the meshd network when it is missing.
     request: Annotated[str, msgspec.Meta(max_length=16384)] = ""
-    # The indices of ``aux_ips`` (state/addresses/singles.py).
+    # The address indices of the addresses that Docker reserves with --aux-address
+    # (state/addresses/singles.py).
     aux: Annotated[tuple[U64, ...], msgspec.Meta(max_length=256)] = ()
-    ours: bool = True  # meshd's IPAM driver assigns the addresses, not Docker's own
+    ours: bool = True  # true if meshd's IPAM driver assigns the addresses, false if Docker's does
     # Addresses that Docker reserves for uses other than containers (--aux-address).
     aux_ips: Annotated[tuple[PackedIp, ...], msgspec.Meta(max_length=256)] = ()
 
@@ -577,13 +609,17 @@ class KindSpec(NamedTuple):
     """How the records of one kind are decoded, signed and treated at an expulsion (docs/keys.md)."""
 
     body: type[Extensible]
-    tombstone: type[Extensible] | None = None  # the body of a deleted record; None if there is no such body
-    # The records are signed, and withdrawn if an expelled host wrote them. The bodies need a ``proof`` field.
+    # The type of a tombstone's body; None if this kind's tombstones have no body.
+    tombstone: type[Extensible] | None = None
+    # If true, hosts sign records of this kind, and withdraw those that an expelled host wrote. The body's
+    # type needs a ``proof`` field.
     signed: bool = False
-    # Earlier versions did not sign this kind. A host accepts an unsigned record, and signs it itself.
+    # True if earlier meshd versions did not sign this kind. A host that receives an unsigned record of this
+    # kind accepts it, and adds its own signature.
     once_unsigned: bool = False
     restorable: bool = True  # if an expulsion invalidates a record, its previous version is restored
-    # Reviving a deleted record of this kind is a security risk, so a full roll omits other tombstones first.
+    # True if it is a security risk when a deleted record of this kind reappears. If an expulsion's roll has
+    # no room to list all tombstones, it leaves out those of other kinds first.
     vital_tombstones: bool = False
 
 
@@ -591,7 +627,7 @@ KINDS: dict[int, KindSpec] = {
     Kind.MEMBER: KindSpec(MemberFacts),
     Kind.HOST: KindSpec(HostFacts),
     Kind.ENDPOINT: KindSpec(Endpoint, Released),
-    Kind.GRANT: KindSpec(Grant),  # signed only if it adds a subnet (``carries_authority``)
+    Kind.GRANT: KindSpec(Grant),  # a grant is signed only if it adds a subnet to the network
     Kind.ROLL: KindSpec(Roll),  # signed by the operator, not by a host
     Kind.RULE: KindSpec(Rule, Rule, signed=True, vital_tombstones=True),
     Kind.ISOLATION: KindSpec(Isolation, Isolation, signed=True, vital_tombstones=True),
@@ -603,7 +639,7 @@ KINDS: dict[int, KindSpec] = {
     Kind.SERVICE: KindSpec(Service, Service, signed=True, once_unsigned=True),
     Kind.LOCAL_NETWORK: KindSpec(Network, Removed),
     Kind.LOCAL_ENDPOINT: KindSpec(Endpoint, Released),
-    Kind.ATTACHMENT: KindSpec(Attachment),  # has tombstones without a body
+    Kind.ATTACHMENT: KindSpec(Attachment),  # deleted by tombstones that have no body
     Kind.LOCAL_BRIDGE: KindSpec(Bridge),
     Kind.DOCKER_NETWORK: KindSpec(DockerNetwork),
     Kind.CONFIRMED: KindSpec(Confirmed),
@@ -647,7 +683,7 @@ NO_PARENT = bytes(ID_BYTES)
 
 
 def carries_authority(item: Item) -> bool:
-    """Return whether a record needs a signature: it is of a SIGNED kind, or a grant that adds a subnet."""
+    """Return whether a record needs a signature: its kind is signed, or it is a grant that adds a subnet."""
     return item.kind in SIGNED or (isinstance(item.body, Grant) and bool(item.body.opens))
 
 
@@ -669,6 +705,6 @@ def text_ip(packed: bytes) -> str:
 
 
 def text_first(found: Sequence[T], most: int, show: Callable[[T], str] = str) -> str:
-    """Format the first ``most`` elements as a list, followed by the number of remaining ones."""
+    """Format the first ``most`` values as a list, followed by the number of values that were left out."""
     more = len(found) - most
     return ", ".join(map(show, found[:most])) + (f" and {more} more" if more > 0 else "")

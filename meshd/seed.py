@@ -19,7 +19,7 @@ class Seed(NamedTuple):
 
     @property
     def family(self) -> int:
-        """4 or 6; 0 for a name, which may have addresses of both."""
+        """The seed's IP version, 4 or 6. It is 0 for a DNS name, which may have addresses of both."""
         return 0 if _is_name(self.host) else 6 if ":" in self.host else 4
 
 

@@ -18,6 +18,6 @@ def meshctl(*words: object) -> str:
 
 def forget(host: str = "HOST") -> str:
     """Return the command that removes a host that is permanently off."""
-    if host.startswith("-"):  # it would be read as an option
+    if host.startswith("-"):  # meshctl would read such a host name as an option
         return meshctl("forget", "--fenced", "--", host)
     return meshctl("forget", host, "--fenced")

@@ -119,7 +119,7 @@ async def find_place(
     me, store = host.who.host, host.store
     seeds = Seeds(settings.gossip.seeds)
     if not any(item.id != me for item in store.all(Kind.MEMBER)):
-        await seeds.look(FIRST_S)  # the choice of address depends on the seeds
+        await seeds.look(FIRST_S)  # this host's address is chosen by how it reaches the seeds
     want = ownaddress.wanted(store, me, settings.gossip.bind, seeds.addresses)
     mark = names.cluster_mark(cluster_id(host.who.secret))
     underlay = ownaddress.at_start(namespace, want, ownaddress.own_facts(store, me), mark)
@@ -173,7 +173,7 @@ def connect(
 
 
 def _drivers(host: Host, place: Sockets, watch: Watch, watchdog: Watchdog, cluster: Cluster) -> Drivers:
-    """Connect a new cluster to the sockets and the kernel."""
+    """Create the objects that connect ``cluster`` to the gossip sockets and the kernel."""
     who, settings, bound, namespace = host.who, cluster.settings, place.bound, cluster.kernel
     wireguard = namespace.wireguard(hostkeys.tunnel_secret(who.key))
     facts = MemberFacts(
@@ -213,7 +213,10 @@ def _drivers(host: Host, place: Sockets, watch: Watch, watchdog: Watchdog, clust
 
 
 def report_state(cluster: Cluster, host: Host) -> None:
-    """Report lost, restored or cloned state. After a loss, make this host resync with its peers."""
+    """Report if this host's stored state was lost, restored from a backup or cloned.
+
+    After a loss, the host must also sync with its peers again.
+    """
     who, journal, now = host.who, host.journal, cluster.now()
     for note in journal.notes:
         log.warning("state", note=note)
@@ -222,8 +225,9 @@ def report_state(cluster: Cluster, host: Host) -> None:
             "this host has an identity but neither journal nor snapshot: its state was lost", now
         )
     cluster.part(Adoption).may_be_old = not journal.had_copy
-    # The copy of the state in run_dir is gone after a reboot. Without it, or after data loss, meshd cannot
-    # rule out that the disk was restored from a backup.
+    # meshd detects a disk that was restored from a backup by comparing it with a copy of the state in
+    # run_dir. That copy is gone after a reboot. Without the copy, or after data loss, a restore cannot be
+    # ruled out.
     if not journal.had_copy or journal.lost:
         cluster.node.freshness.doubt(now)
     if journal.lost:
@@ -245,7 +249,7 @@ def report_state(cluster: Cluster, host: Host) -> None:
 
 
 def load_ring(path: Path, state_dir: Path) -> keys.Keyring:
-    """Return the keyring stored in ``state_dir``. At the first start, copy it there from ``path``."""
+    """Return the keyring stored in ``state_dir``. At the first start, copy the file ``path`` there."""
     live = state_dir / "keyring"
     kept = files.read(live)
     if kept is not None:

@@ -5,7 +5,7 @@ import re
 import unicodedata
 
 ALSO = {"\u2212": "-", "\u3001": ",", "\u3002": "."}
-"""Characters that resemble ASCII but cannot be recognised by their Unicode category, with replacements."""
+"""Maps lookalikes of ASCII to their replacements, if their Unicode category does not identify them."""
 
 
 def decode(raw: bytes) -> str:
@@ -42,12 +42,12 @@ def lookalike(character: str) -> str | None:
 
 
 def plain(text: str) -> str:
-    """Replace characters that resemble ASCII, such as curly quotes. Use only for pure ASCII formats."""
+    """Replace lookalikes of ASCII, such as curly quotes, with ASCII. Use only for pure ASCII formats."""
     return "".join(c if (meant := lookalike(c)) is None else meant for c in text)
 
 
 def first_lookalike(text: str) -> str:
-    """Describe the first lookalike character in ``text`` and its replacement, or return ""."""
+    """Describe the first character that only looks like ASCII, and its replacement, or return ""."""
     for character in text:
         meant = lookalike(character)
         if meant is not None:

@@ -10,7 +10,8 @@ from meshd.text import first_lookalike
 
 SHOWN_CHARS = 20
 QUOTES = 'strings need straight quotes: name = "host1"; numbers, true and false need none'
-KEY_PARTS_MAX = 32  # parts of a dotted key; tomllib takes quadratic time, 2 s for 30,000 parts
+# The most parts in a dotted TOML key (a.b.c); tomllib takes quadratic time, 2 s for 30,000 parts.
+KEY_PARTS_MAX = 32
 _PART = r"""[ \t]*(?:[\w-]+|"(?:[^"\\\n]|\\.)*"|'[^'\n]*')[ \t]*"""
 # The limit on the parts of a dotted key in an inline table (after "{" or ","). The regular expression may
 # also match a DNS name in a comment, so this limit exceeds the number of labels that a DNS name can have.
@@ -22,7 +23,11 @@ _TOO_DEEP = re.compile(
 
 
 def read(text: str, source: str) -> dict[str, Any]:
-    """Parse TOML text. Raises ConfigError, also if a string has stray spaces or lookalikes of ASCII."""
+    """Parse TOML text strictly.
+
+    Raises ConfigError for invalid TOML, and for a string with stray spaces or characters that only look like
+    ASCII.
+    """
     found = parse(text, source)
     try:
         blemished = next(_with_lookalikes(found), "")
@@ -48,7 +53,7 @@ def parse(text: str, source: str) -> dict[str, Any]:
 
 
 def _there(text: str, message: str) -> str:
-    """Quote the text at a TOML error's position, or name a lookalike character anywhere in that line."""
+    """Quote the text at a TOML error's position, or name a lookalike of an ASCII character in that line."""
     place = re.search(r"at line (\d+), column (\d+)", message)
     if not place:
         return ""
@@ -59,7 +64,7 @@ def _there(text: str, message: str) -> str:
 
 
 def _with_lookalikes(value: Any, key: tuple[str, ...] = ()) -> Iterator[str]:
-    """Report strings in ``value`` that have lookalike characters or stray spaces, with their keys."""
+    """Describe each string in a TOML value that has stray spaces or characters that only look like ASCII."""
     if isinstance(value, dict):
         for name, inner in value.items():
             yield from _with_lookalikes(inner, (*key, name))

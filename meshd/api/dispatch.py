@@ -72,7 +72,7 @@ class _Named(msgspec.Struct):
 
 
 def object_of(request: Request, route: Route) -> str:
-    """Name what a request acts on, for the audit log. Uses the path's last segment, or else the body."""
+    """Name the object of a request for the audit log: the path's variable, or else names from the body."""
     if route.variable:
         return request.path.rpartition("/")[2][:QUOTED_MAX_CHARS]
     try:
@@ -86,7 +86,7 @@ def object_of(request: Request, route: Route) -> str:
 
 
 _BY_LENGTH: dict[int, list[tuple[list[str], Route]]] = {}
-"""The routes and their path segments, by number of segments."""
+"""Maps a number of path segments to the routes of that length, each with its segments."""
 for _route in ROUTES:
     _segments = _route.path.split("/")
     _BY_LENGTH.setdefault(len(_segments), []).append((_segments, _route))

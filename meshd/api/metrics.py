@@ -27,11 +27,11 @@ CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 KINDS = ("link", "addr", "route", "nexthop", "fdb", "neigh", "nft")
 """The kinds of kernel objects that can be repaired, as named in plan/changes/kinds.py."""
 REFUSED = "refused "
-"""Gossip counters (Node.counters) of refused messages have keys made of this prefix and the reason."""
+"""The prefix of the gossip counters (Node.counters) for refused messages. The reason follows the prefix."""
 
 
 def load() -> None:
-    """Import the modules that ``render`` needs. This blocks, so call it in a thread."""
+    """Import prometheus_client. This blocks, so call it in a thread."""
     importlib.import_module("prometheus_client")
 
 
@@ -70,7 +70,7 @@ class _Collector:
 
 
 def members_by_state(tables: Tables) -> dict[str, int]:
-    """Count the hosts in each state."""
+    """Count the hosts in each membership state, such as alive or failed."""
     states = Counter(member.state for member in tables.members.values())
     return {str(state): states[state] for state in State}
 

@@ -15,7 +15,8 @@ from meshd.runtime import sockets
 from meshd.runtime.cluster import Cluster
 
 ALARM = AlarmKind("metrics", check="settings")
-SOMEBODY = Peer(uid=65534, gid=65534, pid=0)  # a TCP client has no local ids, so use those of `nobody`
+# A TCP client has no uid or gid on this host, so it is treated as the user `nobody`.
+SOMEBODY = Peer(uid=65534, gid=65534, pid=0)
 
 
 async def serve(cluster: Cluster) -> None:

@@ -42,7 +42,7 @@ class KernelShape(msgspec.Struct, frozen=True):
 
 
 class KeysShape(msgspec.Struct, frozen=True):
-    """The gossip keys. ``primary`` is the id of the key that this host encrypts with."""
+    """The ring keys, which encrypt gossip. ``primary`` is the id of the key that this host encrypts with."""
 
     primary: str
 

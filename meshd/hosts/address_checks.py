@@ -22,7 +22,10 @@ FAMILIES = AlarmKind("address-families", check="address")
 TCP_ONLY = AlarmKind("tcp-only")
 
 HEARD_S = 60.0
-"""A host counts as running if heard within this time. Even without replies, it sends every few seconds."""
+"""A peer counts as running if one of its datagrams arrived within this time.
+
+A running host sends datagrams every few seconds, even if it gets no replies.
+"""
 
 
 def families(me: Member, others: Iterable[Member]) -> Alarm | None:
@@ -41,7 +44,7 @@ def families(me: Member, others: Iterable[Member]) -> Alarm | None:
 def unanswered(me: Member, others: Iterable[Member], seen: Mapping[HostId, bytes]) -> list[Alarm]:
     """Explain, as far as possible, why some hosts answer only over TCP.
 
-    ``seen`` is this host's packed address as each peer last saw it.
+    ``seen`` maps each peer to the packed source address from which it last saw this host connect.
     """
     silent = [member for member in others if member.degraded]
     astray = [member for member in silent if seen.get(member.id, me.facts.address) != me.facts.address]
@@ -76,8 +79,8 @@ def unanswered(me: Member, others: Iterable[Member], seen: Mapping[HostId, bytes
 class Recurring(Generic[T]):
     """Filters out one-off observations: an observation counts once it has been made twice.
 
-    It is forgotten after HEARD_S without a repeat. One unexpected source address proves nothing, because the
-    sender may just have changed its address, and its new record may still be in flight.
+    An observation is forgotten if it is not repeated within HEARD_S. One unexpected source address proves
+    nothing, because the sender may just have changed its address, and its new record may still be in flight.
     """
 
     def __init__(self) -> None:
@@ -92,7 +95,7 @@ class Recurring(Generic[T]):
 
 
 class Translated:
-    """Detects hosts whose datagrams come from an address other than their published one."""
+    """Detects hosts behind NAT, whose datagrams come from an address other than the one in their record."""
 
     def __init__(self) -> None:
         self._looked = float("-inf")
@@ -124,7 +127,7 @@ class Translated:
 
 
 class SharedAddresses:
-    """Detects addresses that two hosts use."""
+    """Detects underlay addresses that two hosts use at the same time."""
 
     def __init__(self) -> None:
         self._looked = float("-inf")
@@ -136,7 +139,8 @@ class SharedAddresses:
         """Return an alarm if two peers keep sending from one address, or a peer claims this host's address.
 
         A reinstalled host raises no alarm, because its old identity has stopped sending. ``settled`` means
-        that this host is in sync. Until then, a peer's claim may be an old one that has only just arrived.
+        that this host is in sync with its peers. Until then, a peer's record that claims this host's address
+        may be outdated and have only just arrived.
         """
         at: dict[bytes, list[Member]] = {}
         for member in others:
@@ -182,9 +186,10 @@ class AddressChecks:
         self._shared, self._translated = SharedAddresses(), Translated()
 
     def look(self, cluster: Cluster, heard: Mapping[HostId, Address], *, settled: bool) -> None:
-        """Raise or clear the alarms.
+        """Raise or clear the alarms about shared addresses, NAT and mixed IP versions.
 
-        ``heard`` maps each host to its latest source address. ``settled`` means that this host is in sync.
+        ``heard`` maps each host to the source address of its latest datagram. ``settled`` means that this
+        host is in sync with its peers.
         """
         me, now, gone = cluster.members[cluster.me], cluster.now(), cluster.gone()
         others = [member for member in cluster.members.values() if member is not me and member.id not in gone]

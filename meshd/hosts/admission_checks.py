@@ -1,4 +1,4 @@
-"""Explains why this host is not admitted, or has lost a network because of an expulsion.
+"""Explains why the cluster does not admit this host, or why an expulsion removed one of its networks.
 
 Also reads the new token when `meshctl join` is run again on a host that was already set up.
 """
@@ -28,7 +28,7 @@ UNREADABLE_S = 60.0
 
 REJOIN = "get a new token with `meshctl token` on a member, then run here"
 JOIN = "meshctl join TOKEN"
-# `meshctl join` matches the first words of these messages, so keep those words unchanged.
+# `meshctl join` recognises these messages by their first words, so keep those words unchanged.
 TOKENS = {
     Answer.USED_UP: "the token is single-use, and another host has already joined with it",
     Answer.EXPIRED: "the token has expired",
@@ -77,7 +77,11 @@ def _refused(cluster: Cluster) -> Alarm | None:
 
 
 def _unanswered(cluster: Cluster) -> Alarm | None:
-    """Return an alarm if no peer answers. A peer that lacks this host's key cannot even send a refusal."""
+    """Return an alarm if no peer answers.
+
+    The cause may be a wrong ring key: a peer that cannot decrypt this host's datagrams cannot even refuse
+    them.
+    """
     node, now = cluster.node, cluster.now()
     if now - max(node.heard_at, cluster.started_at) < UNANSWERED_S:
         return None

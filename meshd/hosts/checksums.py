@@ -32,7 +32,8 @@ from meshd.runtime.tables import Tables
 OFFLOAD_PORT = 9  # the discard service (RFC 863): usually closed, and it never replies if it is open
 
 OFFLOAD_PERIOD_S = 5.0  # interval between tests; each sends 2 packets to one host, over IPv4 or IPv6
-OFFLOAD_TRIES = 3  # lost test packets after which checksums count as wrong, provided that the path works
+# Checksums count as wrong once this many test packets are lost while packets without offload arrive.
+OFFLOAD_TRIES = 3
 OFFLOAD_ANSWER_S = 0.5  # how long to wait for "port unreachable", which takes one round trip
 OFFLOAD_HOSTS_NAMED = 4  # hosts listed in one line of `status`
 
@@ -42,7 +43,8 @@ FAMILIES = {4: "IPv4", 16: "IPv6"}  # family names, by address length in bytes
 SO_NO_CHECK = 11  # asm-generic/socket.h
 _PAYLOAD = b"meshd: are checksums right?"
 
-Way = tuple[HostId, int]  # a host and the address family to test
+# What one test covers: a host, and an IP version given as the address length in bytes.
+Way = tuple[HostId, int]
 
 
 class Offload:
@@ -51,7 +53,7 @@ class Offload:
     def __init__(self) -> None:
         self.devices: Sequence[Device] = ()
         self._found: dict[Way, Outcome] = {}
-        self._turn: dict[Way, float] = {}  # when each host and family was last tested
+        self._turn: dict[Way, float] = {}  # when each pair of host and IP version was last tested
 
     async def run(self, cluster: Cluster) -> None:
         """Test one host and family at a time, for ever."""
@@ -60,7 +62,10 @@ class Offload:
             await trio.sleep_until(wakeups.after(OFFLOAD_PERIOD_S))
 
     async def look(self, cluster: Cluster, ask: Callable[[bytes, bytes, bool], Awaitable[bool]]) -> None:
-        """Test the next host, and raise or clear the alarm. ``ask`` sends one packet (see ``answered``)."""
+        """Test checksum offload towards the next host in turn, and raise or clear the alarm.
+
+        ``ask`` sends one test packet and returns whether it was accepted.
+        """
         ways = dict(_ways(cluster))
         for seen in (self._found, self._turn):
             for way in seen.keys() - ways.keys():
@@ -74,12 +79,12 @@ class Offload:
 
     @property
     def outcome(self) -> Outcome:
-        """The overall outcome: "wrong" if any test found wrong checksums."""
+        """The overall result: "wrong" if any test failed, else "right" if any passed, else "untested"."""
         outcomes: tuple[Outcome, ...] = ("wrong", "right")
         return next((each for each in outcomes if each in self._found.values()), "untested")
 
     def detail(self, name: Callable[[HostId], str]) -> str:
-        """Return one line that names the hosts with right, wrong and untested checksums."""
+        """Return one line that lists the hosts by the result of their checksum test."""
         tried = {each: self._hosts(each, name) for each in ("wrong", "right", "untested")}
         if not self._found:
             return "no network with --host-access has endpoints both here and on another live host"
@@ -91,14 +96,14 @@ class Offload:
         )
 
     def _hosts(self, outcome: str, name: Callable[[HostId], str]) -> list[str]:
-        """Name the hosts with this outcome, adding "(IPv4)" or "(IPv6)" if it holds for only that family."""
+        """Name the hosts whose test had this outcome, with "(IPv4)" or "(IPv6)" if the two tests differed."""
         ways = [way for way, found in self._found.items() if found == outcome]
         several = {host for (host, _), found in self._found.items() if found != outcome}
         return sorted({name(h) + (f" ({FAMILIES[family]})" if h in several else "") for h, family in ways})
 
 
 def _ways(cluster: Cluster) -> Iterator[tuple[Way, tuple[bytes, bytes]]]:
-    """Yield each live host and family to test, with both hosts' addresses on a shared overlay."""
+    """Yield each live peer and IP version to test, with the two hosts' --host-access addresses."""
     alive = set(cluster.alive()) - {cluster.me}
     for id_, network in cluster.networks.items():
         if network.driver != "overlay" or not network.host_access:
@@ -111,7 +116,7 @@ def _ways(cluster: Cluster) -> Iterator[tuple[Way, tuple[bytes, bytes]]]:
 
 
 def _own_addresses(tables: Tables, network: NetworkId, host: HostId) -> dict[int, bytes]:
-    """Return a host's own addresses on a network, by family."""
+    """Return the addresses of a host's --host-access endpoint on a network, keyed by length in bytes."""
     for id_ in tables.endpoints.at(network, host):
         endpoint = tables.endpoints[id_]
         if endpoint.ifname == names.host(network):
@@ -122,7 +127,7 @@ def _own_addresses(tables: Tables, network: NetworkId, host: HostId) -> dict[int
 async def trial(
     source: bytes, target: bytes, ask: Callable[[bytes, bytes, bool], Awaitable[bool]]
 ) -> Outcome:
-    """Test whether checksums arrive intact.
+    """Test whether packets from ``source`` reach ``target`` with correct checksums.
 
     They count as wrong only if the packet with an offloaded checksum is lost OFFLOAD_TRIES times, while a
     control packet without offload is answered before and after each try.
@@ -140,9 +145,10 @@ async def trial(
 async def answered(source: bytes, target: bytes, offload: bool) -> bool:
     """Send one packet to a host's overlay address, and return whether its kernel accepted it.
 
-    With ``offload``, the NIC computes the checksum as usual. Without it, an IPv4 packet is sent with no
-    checksum. An IPv6 packet is written in two pieces, which makes the kernel compute the checksum
-    (ip6_output.c, __ip6_append_data). A ping would do too, but needs a permission (ping_group_range).
+    With ``offload``, the NIC computes the checksum as usual. Without ``offload``, an IPv4 packet is sent with
+    no checksum, and an IPv6 packet is written in two pieces, which makes the kernel compute the checksum
+    (ip6_output.c, __ip6_append_data). A ping would also bypass offload, but needs a permission
+    (ping_group_range).
     """
     family = trio.socket.AF_INET if FAMILIES[len(source)] == "IPv4" else trio.socket.AF_INET6
     try:
@@ -163,7 +169,7 @@ async def answered(source: bytes, target: bytes, offload: bool) -> bool:
     except ConnectionRefusedError:
         return True
     except OSError:
-        return False  # the address or route is being added or removed, or descriptors ran out
+        return False  # the source address or its route is being added or removed, or file descriptors ran out
     return False
 
 

@@ -1,9 +1,9 @@
 """Detects another daemon with this host's identity, after a disk was copied with its machine-id.
 
-If a host starts and finds that its address differs from the one in its record, it sends a HELLO to the
-recorded address. If a daemon with the same identity answers, the starting host is the copy, and takes a new
-identity. Two such daemons that are already running learn of each other through their records, and swim/own.py
-decides which one continues.
+If a starting host finds that its address differs from the one in its record, it sends a handshake datagram
+(HELLO) to the recorded address. If a daemon with the same identity answers, the starting host is the copy,
+and takes a new identity. Two such daemons that are already running learn of each other through their records,
+and swim/own.py decides which one continues.
 """
 
 import os
@@ -27,13 +27,18 @@ from meshd.wire.opened import Greeted
 from meshd.wire.seal import Sealer
 
 TRIES = 4
-# How long to wait for each answer: enough for a busy host. A host that has merely changed its address gets no
-# answer, so its start is delayed by TRIES * TRY_S.
+# How long to wait for a daemon with the same identity to answer at this host's previous address. It is enough
+# for a busy host. A host that has merely changed its address gets no answer, so its start is delayed by
+# TRIES * TRY_S.
 TRY_S = 0.4
 
 
 def former_address(record: Item | None, here: Address) -> Address | None:
-    """Return the address in this host's last record, unless it is ``here`` or the host has left."""
+    """Return the address in this host's stored membership record.
+
+    Returns None if that is still the current address (``here``), if there is no record, or if the host has
+    left.
+    """
     if record is None or not isinstance(record.body, MemberFacts) or record.version.counter == Rank.LEFT:
         return None
     there = Address.unpack(record.body.address, record.body.port)
@@ -64,7 +69,10 @@ def reset_instructions(settings: Settings) -> str:
 
 
 async def give_way(state_dir: str, where: str) -> None:
-    """Stop this daemon, which is a copy of the one at ``where``. It will restart as a new host."""
+    """Stop this daemon, because it is a copy of the daemon at the address ``where``.
+
+    At its next start, this daemon gets a new identity.
+    """
     identity.disown(Path(state_dir))
     raise StateError(
         f"this host has the same identity as the host at {where}, which was running first: "

@@ -28,7 +28,7 @@ Hex = Annotated[str, msgspec.Meta(pattern="^[0-9a-f]*$")]
 
 
 class Staying(msgspec.Struct, frozen=True):
-    """A host that gets the new ring key."""
+    """A host that stays in the cluster after an expulsion, and so gets the new ring key."""
 
     name: str
     id: str
@@ -36,9 +36,10 @@ class Staying(msgspec.Struct, frozen=True):
     state: str
     # When the host joined, in Unix seconds. None for the first host, or if an earlier version admitted it.
     joined: float | None
-    through: str  # the member that admitted it
-    token: str  # the id of the token that it joined with; "" for the shared token
-    upgraded: bool  # whether its meshd is new enough to reject hosts that are not listed as staying
+    through: str  # the member that admitted the host to the cluster
+    token: str  # the id of the token with which the host joined; "" for the shared token
+    # Whether the host's meshd is new enough to reject hosts that an expulsion does not list as staying.
+    upgraded: bool
 
 
 class Draft(msgspec.Struct, frozen=True):
@@ -75,7 +76,7 @@ class ExpelRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 def draft(cluster: Cluster, host: str, without: Sequence[str] = ()) -> Draft:
     """Draft an expulsion for the operator to sign. Raises NotFound, Conflict.
 
-    ``without`` names further hosts to leave off the roll.
+    ``without`` names further hosts to leave off the roll (the list of hosts that stay).
     """
     member, others = _named(cluster, host), {_named(cluster, other).id for other in without}
     if not cluster.operator:
@@ -137,14 +138,18 @@ async def expel(cluster: Cluster, request: ExpelRequest) -> tuple[Member, list[H
         ringkeys.check_all_follow(cluster, without={member.id, *off_the_roll})
     items = records.records(node, member.id, request.number, signature, roll, cluster.wall_ms())
     handed = await give_up(cluster, member, items)
-    # A new key requires the records of all expulsions. If this host lacks some, a periodic job rotates later.
+    # A host may create a ring key only if it has the records of all expulsions. If this host lacks some, a
+    # periodic job rotates the key later.
     if node.ring.can_make(node.authority):
         await ringkeys.change(cluster)
     return member, handed
 
 
 def _covered(cluster: Cluster, earlier: bytes, roll: Roll) -> bool:
-    """Return whether ``roll`` is redundant: the ``earlier`` roll is stored and excludes as much."""
+    """Return whether a new ``roll`` (a list of the hosts that stay) is redundant.
+
+    It is redundant if the roll with the id ``earlier`` is stored, and the new roll excludes no further host.
+    """
     listed = rolls.Listed(roll).hosts
     return earlier in cluster.node.authority.rolls and all(
         each.id in listed for each in records.remaining(cluster.node)
@@ -152,7 +157,7 @@ def _covered(cluster: Cluster, earlier: bytes, roll: Roll) -> bool:
 
 
 def _signed_roll(cluster: Cluster, host: HostId, request: ExpelRequest) -> Roll:
-    """Return the request's roll with its signature. Raises BadRequest."""
+    """Decode the request's roll (the list of hosts that stay) and add its signature. Raises BadRequest."""
     try:
         roll, signature = decode_item(bytes.fromhex(request.roll)).body, bytes.fromhex(request.roll_signature)
     except (WireError, ValueError):

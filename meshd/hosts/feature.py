@@ -62,8 +62,8 @@ def _hooks(cluster: Cluster) -> Hooks:
     def ring_changed(event: node.RingChanged) -> None:
         cluster.background(cluster.part(RingFile).keep, cluster)
         recheck_admission(event)
-        # A rotation that leaves only one key follows an expulsion. The expelled host may still have a stream
-        # open, so close them all.
+        # If a rotation leaves only one ring key, a host was expelled. That host may still have a TCP stream
+        # open, so close all streams.
         if event.rotated and len(event.ring.keys) == 1:
             cluster.streams.drop()
         if event.rotated:

@@ -1,7 +1,8 @@
 """Creates, lists and revokes tokens (`meshctl token`), and answers the hosts that present one.
 
-A single-use or expiring token has its own key, which only the host that created it knows. So that host
-answers the joining host, and `token ls` and `token revoke` query every host. The rules are in node/gate.py.
+A single-use or expiring token has its own key, which only the issuing host knows. So only the issuing host
+can answer a host that joins with the token, and `token ls` and `token revoke` must query every host.
+node/gate.py decides whether a token is accepted.
 """
 
 import contextlib
@@ -23,7 +24,8 @@ from meshd.wire.keys import SECRET_BYTES, RingKey
 
 log = structlog.get_logger()
 
-# How long a used, expired or revoked token is kept, so that a host that presents it is told why it fails.
+# How long the record of a used, expired or revoked token is kept, so that a host that tries to join with the
+# token can be told why it is refused.
 REMEMBERED_MS = 24 * 3600 * 1000
 LONGEST_S = 366 * 24 * 3600
 NAMED_MAX = 5
@@ -49,7 +51,7 @@ class InviteRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class ListedToken(msgspec.Struct, frozen=True):
-    """A token, without its key. Times are unix seconds."""
+    """A join token, without its secret key. Times are Unix seconds."""
 
     id: str
     kind: str  # shared, once or expiring
@@ -57,18 +59,18 @@ class ListedToken(msgspec.Struct, frozen=True):
     host: str  # the host that created the token and admits hosts with it; "" for the shared token
     created: float | None
     expires: float | None
-    joined: list[str]  # the hosts that it has admitted
+    joined: list[str]  # the hosts that have joined with the token
 
 
 class Tokens(msgspec.Struct, frozen=True):
     """GET /v1/tokens."""
 
     tokens: list[ListedToken]
-    unanswered: list[str]  # hosts whose tokens are missing from the list
+    unanswered: list[str]  # hosts that did not answer, so that their tokens are missing from the list
 
 
 async def invite(cluster: Cluster, request: InviteRequest) -> RingKey:
-    """Make a token and return its key. Raises BadRequest, Unavailable (disk)."""
+    """Create a single-use or expiring token, and return its key. Raises BadRequest, Unavailable (disk)."""
     if not (request.once or request.expires_s):
         raise BadRequest("once or expires_s is missing", "for the shared token: GET /v1/token")
     now_ms = cluster.wall_ms()
@@ -175,7 +177,7 @@ async def _revoke(cluster: Cluster, id_: str) -> list[ListedToken]:
     async with _one_at_a_time:
         now_ms = cluster.wall_ms()
         meant = [item for item in cluster.store.live(Kind.INVITATION) if token_id(item) == id_]
-        # Also make the token expire now, because an earlier version of meshd ignores ``revoked``.
+        # Also make the token expire now, because after a downgrade, meshd would ignore the ``revoked`` field.
         revoked = [amended(item, now_ms, revoked=True, expires_ms=now_ms) for item in meant]
         if revoked:
             await cluster.commit(revoked)

@@ -43,10 +43,12 @@ from meshd.swim.members import Member, State
 
 log = structlog.get_logger()
 
-# How long `leave` waits for attaches in progress. An attach takes seconds if it probes a LAN and asks peers.
+# How long `meshctl leave` waits for attaches in progress. An attach can take seconds if it checks a LAN for
+# address conflicts and requests addresses from peers.
 LEAVE_REST_S = 30.0
 LEAVE_REST_STEP_S = 0.02
-LEAVE_CONFIRM_S = 5.0  # how long `leave` waits for the successors to confirm the transferred blocks
+# How long `meshctl leave` waits for other hosts to confirm that they have received its address blocks.
+LEAVE_CONFIRM_S = 5.0
 FORGOTTEN_LINGER_S = 30.0  # time limit for a forgotten host to remove its kernel objects before it stops
 
 TAKEOVER_WAITS = AlarmKind("takeover-waits")
@@ -65,14 +67,14 @@ class Handed(msgspec.Struct, frozen=True):
 
 
 class Farewell(msgspec.Struct, frozen=True):
-    """The blocks that a leaving host transferred, and the hosts that did not confirm them in time."""
+    """The address blocks that a leaving host transferred, and the hosts that did not confirm them in time."""
 
     handed_on: list[Handed]
     unconfirmed: list[str]
 
 
 GRANTS_ASKED = 256
-"""How many grants a host is asked to confirm at a time (in 16 requests), within BLOCK_ASK_TIMEOUT_S."""
+"""The most grants that a peer is asked to confirm within one BLOCK_ASK_TIMEOUT_S. They take 16 requests."""
 
 
 async def leave(cluster: Cluster) -> Farewell:
@@ -125,7 +127,8 @@ def _good_bye(cluster: Cluster) -> None:
 async def end_forgotten(cluster: Cluster, forgotten: Forgotten) -> None:
     """Stop this daemon after learning that an operator has forgotten this host.
 
-    First waits until this host is in sync, so that the reconciler may delete its kernel objects.
+    The daemon first waits until it is in sync with its peers, because only then may the reconciler delete
+    meshd's kernel objects.
     """
     cluster.alarms.report(FORGOTTEN(told(forgotten)))
     adopt_no_more(cluster)
@@ -138,7 +141,7 @@ async def end_forgotten(cluster: Cluster, forgotten: Forgotten) -> None:
 
 
 async def transfer(cluster: Cluster) -> Farewell:
-    """Transfer all of this host's blocks to its successors.
+    """Transfer all of this host's address blocks to its successors.
 
     Waits up to LEAVE_CONFIRM_S for the new owners and their own successors to confirm that they have stored
     the grants. Raises Unavailable on a disk error, in which case nothing was transferred.
@@ -165,10 +168,11 @@ async def transfer(cluster: Cluster) -> Farewell:
 
 
 async def _write_roots(cluster: Cluster, creators: Collection[HostId]) -> None:
-    """Write the first grant of individually owned addresses for each network that ``creators`` created.
+    """Write the initial grant of single addresses for each network that one of ``creators`` created.
 
-    A network's creator initially owns all such addresses without a grant (state/addresses/singles.py), but a
-    successor can inherit only what a grant records.
+    Single addresses are allocated on their own, not as an IPv4 and IPv6 pair (state/addresses/singles.py). A
+    network's creator initially owns them all without a grant, but a successor can inherit only addresses that
+    a grant records.
     """
     for item in list(cluster.store.live(Kind.NETWORK)) if creators else ():
         if creator(cluster, item.id) in creators:
@@ -176,9 +180,10 @@ async def _write_roots(cluster: Cluster, creators: Collection[HostId]) -> None:
 
 
 def _given_before(tables: Tables) -> list[Item]:
-    """Return the grants by which an earlier, interrupted `leave` gave away this host's blocks.
+    """Return the grants by which an earlier, interrupted `leave` gave away this host's address blocks.
 
-    Peers may still lack them. They are the grants that this host made in networks where it now owns nothing.
+    Peers may not have received these grants yet. They are recognised as this host's grants in networks where
+    it now owns no addresses.
     """
     given = [
         block.grant
@@ -198,7 +203,7 @@ class ForgetRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 async def forget(cluster: Cluster, request: ForgetRequest) -> tuple[Member, list[Handed]]:
-    """Forget a host permanently. Return it and the new owners of its blocks.
+    """Remove a host from the cluster permanently. Return that host and the new owners of its address blocks.
 
     Its endpoints become void, its blocks go to its successors, and it can never rejoin with the same
     identity. Raises NotFound, BadRequest, Conflict, Unavailable (disk).
@@ -208,7 +213,8 @@ async def forget(cluster: Cluster, request: ForgetRequest) -> tuple[Member, list
     if member.id == cluster.me:
         raise Conflict("a host cannot forget itself", "meshctl leave")
     if member.id in cluster.forgotten:
-        # A forgotten host that runs again for a moment refutes that it left, and later counts as failed.
+        # If a forgotten host runs again for a moment, it announces that it is alive, and later counts as
+        # failed. Mark it as left again.
         if member.state == "failed" and request.fenced:
             await cluster.commit([member.item(Rank.LEFT)])
         return member, transferred(cluster, member.id)
@@ -228,7 +234,7 @@ async def forget(cluster: Cluster, request: ForgetRequest) -> tuple[Member, list
 
 
 async def give_up(cluster: Cluster, member: Member, records: Sequence[Item]) -> list[Handed]:
-    """Commit the records that forget or expel a host, and return the transfers of its blocks.
+    """Commit the records that forget or expel a host, and return the new owners of its address blocks.
 
     Raises Unavailable (disk).
     """
@@ -241,7 +247,7 @@ async def give_up(cluster: Cluster, member: Member, records: Sequence[Item]) -> 
 
 
 def transferred(tables: Tables, giver: HostId) -> list[Handed]:
-    """List the new owners of the forgotten host ``giver``'s blocks.
+    """List the new owners of the address blocks of ``giver``, a forgotten host.
 
     Covers the blocks that no host has taken over yet, and those that this host has taken over.
     """
@@ -251,14 +257,14 @@ def transferred(tables: Tables, giver: HostId) -> list[Handed]:
 
 
 def awaited(cluster: Cluster) -> list[str]:
-    """Name the failed members that must return before a forgotten host's blocks can be taken over."""
+    """Name the failed members that must return before any host may take over a forgotten host's addresses."""
     networks = _networks(cluster)
     pending = any(cluster.grants.owned(network, host) for host in cluster.forgotten for network in networks)
     return peer_waits.absent(cluster) if pending else []
 
 
 async def take_over(cluster: Cluster) -> None:
-    """Take over the blocks that this host inherits from forgotten hosts. Raises Unavailable (disk).
+    """Take over the address blocks that this host inherits from forgotten hosts. Raises Unavailable (disk).
 
     Call when a host was forgotten, and periodically: a takeover waits until every member has answered.
     """
@@ -287,7 +293,7 @@ def _waiting(hosts: Sequence[str]) -> Alarm | None:
 
 
 async def hand_back(cluster: Cluster) -> None:
-    """Return blocks that this host took over from a forgotten host, if that `forget` has been undone.
+    """Give back address blocks that this host took over from a forgotten host, if the `forget` was undone.
 
     A `forget` is undone when the host on which it was run is expelled. Call periodically. Raises Unavailable
     (disk).
@@ -296,13 +302,16 @@ async def hand_back(cluster: Cluster) -> None:
         return
     grants, marks = takeover.withdrawn(cluster.node, cluster.grants, _networks(cluster))
     for grant in grants:
-        cluster.grants.add(grant)  # add at once, so that no attach uses the block during the commit
+        # Record the grant before the commit, so that no attach uses the address block meanwhile.
+        cluster.grants.add(grant)
     if marks:
         await cluster.commit(grants, marks)
 
 
 async def name_successors(cluster: Cluster) -> None:
-    """Appoint successors for networks that have too few, if this host owns the network's first address.
+    """Appoint successors (hosts that inherit a forgotten host's addresses) where a network has too few.
+
+    Only the host that owns a network's first address appoints that network's successors.
 
     Each successor must first confirm that it has all of the network's grants on disk. Call periodically,
     because membership changes. Raises Unavailable (disk).
@@ -327,7 +336,7 @@ async def name_successors(cluster: Cluster) -> None:
 
 
 async def _lacking(cluster: Cluster, hosts: Iterable[HostId], grants: Sequence[bytes]) -> set[HostId]:
-    """Ask ``hosts`` to confirm that they have stored ``grants``, and return the hosts that do not in time."""
+    """Ask ``hosts`` to confirm that they have stored ``grants``. Return those that do not confirm in time."""
     for some in range(0, len(grants), GRANTS_ASKED):
         found = map(cluster.grants.grant, grants[some : some + GRANTS_ASKED])
         asked = [grant_item(grant) for grant in found if grant is not None]
@@ -347,7 +356,11 @@ def _taken_over(tables: Tables, host: HostId) -> list[Handed]:
 
 
 def _networks(tables: Tables) -> list[bytes]:
-    """Return two ids per network, which key its grants of blocks and of individually owned addresses."""
+    """Return the ids under which grants are filed.
+
+    Each network has two: its own id for address blocks, and a derived id for addresses that are owned singly
+    (state/addresses/singles.py).
+    """
     return [id_ for item in tables.store.live(Kind.NETWORK) for id_ in (item.id, singles_of(item.id))]
 
 

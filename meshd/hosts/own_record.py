@@ -11,8 +11,8 @@ from meshd.swim.own import CLONE_QUIET_S
 CLONED = AlarmKind(
     "cloned", check="identity", fatal=True, stops_allocation=True, doubts_state=True, conflict=True
 )
-# A clone (a daemon with this host's identity) counts as stopped after this much silence. A running one is
-# heard every second or two.
+# Another daemon with this host's identity counts as stopped once it has been silent for this long. While it
+# runs, this host hears from it every second or two.
 CLONE_SILENT_S = 10.0
 OPERATOR_SPREADS_S = 5.0  # time for the other hosts to learn that this host trusts a new operator key
 
@@ -22,7 +22,8 @@ class OwnRecord:
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
-        self.facts: HostFacts | None = None  # the record that peers should have; None until start-up sets it
+        # The HOST record that peers should have for this host; None until start-up sets it.
+        self.facts: HostFacts | None = None
         # The time from which peers can be assumed to know this host's current operator key.
         self.operator_since = cluster.now()
 
@@ -46,7 +47,8 @@ class OwnRecord:
         )  # fmt: skip
         if held is not None and held.body == self.facts and held.version.writer == cluster.me:
             return
-        # Base the counter on the wall clock, so that it keeps rising even if this host loses its disk.
+        # Base the version's counter on the wall clock, so that it keeps rising even if this host loses its
+        # disk.
         counter = max(held.version.counter + 1 if held is not None else 0, cluster.wall_ms())
         # The floor is the most significant part of the version. So if this host loses its disk and publishes
         # a lower floor, that record cannot replace the one that peers have.
@@ -81,7 +83,7 @@ class OwnRecord:
             self._cluster.events.publish("host-drained" if draining else "host-undrained")
 
     def check_clone(self) -> None:
-        """Clear the clone alarm once the other daemon with this identity is silent. Call periodically."""
+        """Clear the duplicate-identity alarm once the other daemon has fallen silent. Call periodically."""
         cluster = self._cluster
         if cluster.alarms.is_active(CLONED) and self._clone_silent_s > CLONE_QUIET_S:
             why = (

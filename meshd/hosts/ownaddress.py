@@ -40,15 +40,16 @@ UNDERLAY_RETRY_S = 1.0
 
 ALARM = AlarmKind("underlay", check="address", fatal=True)
 TWO_NETWORKS = AlarmKind("two-networks", check="address")
-# How long to wait for a NIC to regain its address: DHCP takes seconds, a booting switch almost a minute.
+# How long to wait for a NIC to regain its address before considering another NIC. DHCP takes seconds, and a
+# booting switch takes almost a minute.
 CARD_WAIT_S = 60.0
 
 
 def wanted(store: Store, me: HostId, bind_to: str | None, seeds: Iterable[Address]) -> AddressCriteria:
     """Return the criteria for choosing this host's address.
 
-    The previous address is normally preferred, because peers know it. If this host has seeds, that holds only
-    if it knows a peer and one of the seeds has the same IP family as that address.
+    The host's previous address is normally preferred, because peers know it. If seeds are configured, it is
+    preferred only if this host knows a peer, and some seed has the same IP version as the previous address.
     """
     members = {
         item.id: item.body.address
@@ -72,7 +73,7 @@ def wanted(store: Store, me: HostId, bind_to: str | None, seeds: Iterable[Addres
 
 
 def published(settings: Settings, here: Address) -> Address:
-    """Return the address at which peers reach this host: ``here``, or the advertised one behind NAT."""
+    """Return the address at which peers reach this host: [gossip] advertise if set, or else ``here``."""
     return Address(settings.gossip.advertise or here.host, here.port)
 
 
@@ -92,7 +93,8 @@ def at_start(kernel: Namespace, want: AddressCriteria, facts: HostFacts | None, 
         return kernel.underlay(want, mark)
     except ConfigError as error:
         was_there = want.bind in (None, want.card) or want.address == want.before
-        if want.bind and not was_there:  # ``bind`` may be an alternative name of the same NIC
+        # The setting [gossip] bind may be an alternative name (altname) of the previous NIC.
+        if want.bind and not was_there:
             was_there = kernel.bridging.card(want.bind).name == want.card
         if facts is None or not want.before or not was_there:
             raise
@@ -119,7 +121,7 @@ def host_facts(cluster: Cluster, underlay: Underlay) -> HostFacts:
 
 
 class OwnAddress:
-    """Watches this host's address. ``bound`` is the address of the daemon's sockets."""
+    """Watches this host's underlay address. ``bound`` is the address of the gossip sockets."""
 
     def __init__(self, cluster: Cluster, bound: Address) -> None:
         self._cluster = cluster
@@ -160,7 +162,8 @@ class OwnAddress:
             if underlay.address != self._bound.host:
                 self._rebind(Address(underlay.address, self._bound.port))
             self._tell(published(cluster.settings, self._bound))
-            # Build the record in the thread, because it may have to summarise thousands of routes.
+            # Build this host's record in the kernel thread, because it may have to summarise thousands of
+            # routes.
             facts = await in_kernel_thread(host_facts, cluster, underlay)
             await cluster.part(OwnRecord).publish(facts)
             cluster.gossip.underlay(underlay.mtu)
@@ -183,10 +186,10 @@ class OwnAddress:
             cluster.alarms.report(ALARM(summary, "check the cable, or run", remedy=set_up))
 
     def _two_networks(self, underlay: Underlay) -> Alarm | None:
-        """Return an alarm if a peer is on the subnet of a local address that this host does not gossip from.
+        """Return an alarm if a peer is on the subnet of a second local address, which gossip does not use.
 
-        meshd does not switch to the other address by itself, since peers know this host by its current one.
-        There is no warning if the operator has set ``bind``.
+        meshd does not switch to the second address by itself, because peers know this host by the current
+        address. There is no alarm if the operator has set [gossip] bind.
         """
         cluster = self._cluster
         if cluster.settings.gossip.bind is not None:

@@ -1,4 +1,4 @@
-"""Collects the round-trip time and MTU of the paths between all hosts. Each host measures its own."""
+"""Collects the round-trip time and MTU between all pairs of hosts. Each host measures its outgoing paths."""
 
 from collections.abc import Sequence
 
@@ -16,7 +16,7 @@ class Measured(msgspec.Struct, frozen=True, array_like=True):
 
     rtt_ms: float | None
     mtu: int = 0  # the path MTU; 0 if not measured
-    tried: int = 0  # the largest packet that both hosts' NICs allow
+    tried: int = 0  # the largest packet size that was tested, which is the most that both hosts' NICs allow
     degraded: bool = False  # UDP datagrams to the other host get no answer
     broken: tuple[str, ...] = ()  # the transports (vxlan, wireguard) that pass no container traffic
 
@@ -51,7 +51,7 @@ class Paths(msgspec.Struct, frozen=True):
 
 
 async def measured(cluster: Cluster, _: bytes) -> dict[str, Measured]:
-    """Answer another host's query for this host's paths to the live hosts."""
+    """Return this host's measurements of the path to each live peer, in answer to a query."""
     found, outages = {}, cluster.part(Prober).outages()
     for host in cluster.alive():
         if host != cluster.me:
@@ -64,7 +64,7 @@ async def measured(cluster: Cluster, _: bytes) -> dict[str, Measured]:
 
 
 async def between(cluster: Cluster, hosts: Sequence[HostId]) -> Paths:
-    """Ask all of ``hosts`` for their paths to the others."""
+    """Collect the measurements of the paths between every two of ``hosts``."""
     told, _ = await queries.ask_all(cluster, hosts, "paths", None, dict[str, Measured])
     ids = [*map(text_id, hosts)]
     rows, flaws = [], []
@@ -77,5 +77,5 @@ async def between(cluster: Cluster, hosts: Sequence[HostId]) -> Paths:
                 flaws.append(Flaw(start, to, 0 if path.degraded else path.mtu))
             if path is not None and path.broken:
                 broken += [BrokenPath(start, to, each) for each in path.broken]
-        await trio.lowlevel.checkpoint()  # yield after each row, because 300 hosts have 90,000 paths
+        await trio.lowlevel.checkpoint()  # yield after each host's paths, because 300 hosts have 90,000 paths
     return Paths(ids, rows, flaws, broken)

@@ -43,7 +43,7 @@ class NoPeersWatch:
         self._since: float | None = None
 
     def look(self, cluster: Cluster) -> Alarm | None:
-        """Return an alarm if no known host has been alive for SOLITUDE_TOLD_S."""
+        """Return an alarm if this host knows peers, but none of them has been alive for SOLITUDE_TOLD_S."""
         mine, gone = cluster.members[cluster.me], cluster.gone()
         others = [member for member in cluster.members.values() if member.id not in {cluster.me, *gone}]
         if not others or len(cluster.alive()) > 1:

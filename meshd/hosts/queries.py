@@ -52,7 +52,10 @@ def read(body: bytes, shape: type[T]) -> T:
 
 
 async def ask(cluster: Cluster, host: HostId, name: str, question: object, shape: type[T]) -> T:
-    """Send a query to another host, or to this one. Raises Unavailable with the reason."""
+    """Send the query ``name`` to ``host``, which may be this host, and decode the answer as ``shape``.
+
+    Raises Unavailable, with the reason, if the query fails.
+    """
     body = msgspec.json.encode(question)
     address, called = cluster.node.address_of(host), cluster.host_name(host)
     if host == cluster.me:
@@ -79,7 +82,7 @@ async def ask(cluster: Cluster, host: HostId, name: str, question: object, shape
 async def ask_all(
     cluster: Cluster, hosts: Iterable[HostId], name: str, question: object, shape: type[T]
 ) -> tuple[dict[HostId, T], dict[HostId, str]]:
-    """Query hosts concurrently. Return the answers, and the reason for each missing one."""
+    """Query hosts concurrently. Return the answers, and for each host without an answer, the reason."""
     answers: dict[HostId, T] = {}
     errors: dict[HostId, str] = {}
 

@@ -29,7 +29,7 @@ REPLACED = AlarmKind("replaced-hosts", check="identity")
 log = structlog.get_logger()
 
 ENDS_HERE = tuple(LINK.named(prefix)[1] for prefix in (names.VETH, names.PEER, names.CONTAINER_DEVICE))
-"""How the names of endpoints' devices begin in the findings of ``Reconciler.diff``."""
+"""The prefixes by which endpoints' devices are recognised among the results of ``Reconciler.diff``."""
 
 
 def replaced(members: Iterable[Member]) -> Iterator[tuple[Member, Member]]:
@@ -51,7 +51,10 @@ def same_machine(tables: Tables, before: Member, now: Member) -> bool:
 
 
 async def succeed(cluster: Cluster) -> None:
-    """Forget the hosts that this one has replaced. Call periodically while in sync. Raises MeshdError."""
+    """Forget this machine's identities from before a reinstall. Raises MeshdError.
+
+    Call periodically while this host is in sync with its peers.
+    """
     if cluster.alarms.is_active(SHARED):
         return
     found = [

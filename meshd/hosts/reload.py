@@ -39,12 +39,13 @@ LIVE = frozenset(
         "pools.v6",
     }
 )
-"""Settings that are read each time they matter, so that a change takes effect at once."""
+"""The settings that a reload applies at once. The daemon reads them anew each time it uses them."""
 
 RESTART = AlarmKind("restart-needed", check="settings")
 
 T = TypeVar("T")
-_one_reader = trio.CapacityLimiter(1)  # so that reloads are applied in the order they were read
+# One thread reads the configuration at a time, so that reloads are applied in order.
+_one_reader = trio.CapacityLimiter(1)
 
 
 class Changed(msgspec.Struct, frozen=True):
@@ -68,7 +69,7 @@ class Reloaded(msgspec.Struct, frozen=True):
 
 
 def differences(running: Settings, wanted: Settings) -> Iterator[Changed]:
-    """Yield each key that differs."""
+    """Yield each setting whose value differs between ``running`` and ``wanted``."""
     before, after = msgspec.to_builtins(running), msgspec.to_builtins(wanted)
     for table in before:
         for key in before[table]:
@@ -77,7 +78,7 @@ def differences(running: Settings, wanted: Settings) -> Iterator[Changed]:
 
 
 def using(running: Settings, changes: list[Changed]) -> Settings:
-    """Return ``running`` with ``changes`` made."""
+    """Return a copy of the settings ``running``, with ``changes`` applied."""
     built = msgspec.to_builtins(running)
     for change in changes:
         table, _, key = change.key.partition(".")
@@ -91,7 +92,7 @@ async def in_thread(read: Callable[[Path], T], source: Path) -> T:
 
 
 async def reload(cluster: Cluster) -> Reloaded:
-    """Read the configuration and keyring, and apply the LIVE settings.
+    """Read the configuration and keyring, and apply the settings that need no restart (LIVE).
 
     Raises ConfigError, with nothing changed.
     """

@@ -48,7 +48,7 @@ class RingFile:
         self._lock = trio.Lock()
 
     async def keep(self, cluster: Cluster) -> None:
-        """Write the ring if it has changed. Raises Unavailable."""
+        """Save the keyring to disk if it has changed. Raises Unavailable."""
         async with self._lock:
             ring = cluster.node.sealer.keyring
             if ring == self._kept:
@@ -62,7 +62,7 @@ class RingFile:
             self._kept = ring
 
     def _write(self, copy: BootCopy, text: str) -> None:
-        copy.keep_ring(text)  # write the copy in run_dir first, because the write to disk may fail
+        copy.keep_ring(text)  # write the copy in run_dir first, because the write to state_dir may fail
         files.write(self._path, text)
 
 
@@ -71,7 +71,8 @@ def listed(cluster: Cluster) -> list[ListedKey]:
     ring, sealer = cluster.node.sealer.keyring, cluster.node.sealer
     alive = [host for host in cluster.alive() if host != cluster.me]
     used = Counter([ring.primary.id, *(sealer.ring_key_of(host) for host in alive)])
-    # Outside a rotation the newest key is also the primary one, and is then listed as "primary".
+    # The newest ring key is listed as "installed" only during a rotation. Otherwise it is also the key that
+    # this host sends with, and "primary" overrides "installed".
     states = {cluster.node.ring.key.id: "installed", ring.primary.id: "primary"}
     return [ListedKey(f"{key.id:04x}", states.get(key.id, "retired"), used[key.id]) for key in ring.keys]
 
@@ -94,7 +95,9 @@ async def change(cluster: Cluster) -> None:
 
 
 async def change_if_due(cluster: Cluster) -> None:
-    """Rotate the ring key if an expelled host may have it: the key's creator did not know of that expulsion.
+    """Rotate the ring key if an expelled host may have received it.
+
+    That is possible if the host that created the key did not yet know of every expulsion.
 
     Call periodically. Raises Unavailable (disk).
     """
@@ -104,7 +107,7 @@ async def change_if_due(cluster: Cluster) -> None:
 
 
 def check_up_to_date(cluster: Cluster) -> None:
-    """Raise Unavailable if this host has heard of an expulsion but lacks some of its records."""
+    """Raise Unavailable if this host has heard of an expulsion, but lacks some of the related records."""
     if not cluster.node.ring.can_make(cluster.node.authority):
         raise Unavailable(
             "this host has not received all records of the latest expulsion yet, or is not admitted; "

@@ -18,7 +18,7 @@ REST_S = 60.0  # minimum time between new sessions, if the clock is stepped repe
 
 
 class Clocks:
-    """Compares the wall clock with the time since boot, which includes time spent suspended."""
+    """Detects jumps of the wall clock by comparing it with the time since boot, which includes suspension."""
 
     def __init__(
         self,
@@ -36,7 +36,7 @@ class Clocks:
 
 
 class Watch:
-    """Renews the session after a step of the wall clock."""
+    """Starts a new session, and so new encryption keys, after the wall clock has jumped."""
 
     def __init__(self, cluster: Cluster, clocks: Clocks) -> None:
         self._cluster, self._clocks = cluster, clocks

@@ -58,7 +58,7 @@ def parse_all(texts: Iterable[str]) -> Parsed:
 
 
 class Seeds:
-    """The seeds and their addresses. ``family`` is this host's (4 or 6), or 0 until it is chosen."""
+    """The seeds (hosts to join) and their addresses. ``family`` is this host's IP version; 0 if unknown."""
 
     def __init__(self, texts: Iterable[str], ask: Resolve = resolve) -> None:
         self._ask = ask
@@ -83,7 +83,7 @@ class Seeds:
         return [address for address in found if self.family in (0, _family(address))]
 
     def elsewhere(self, own: Address) -> list[str]:
-        """List the seeds that are not this host."""
+        """List the seeds that have an address other than ``own``, which is this host's address."""
         return [
             str(found[0]) if seed.family else f"{seed.host} ({', '.join(each.host for each in found)})"
             for seed, found in self._found.items()
@@ -91,7 +91,7 @@ class Seeds:
         ]
 
     async def look(self, at_most_s: float = LOOKUP_S) -> None:
-        """Resolve all names concurrently. If a lookup fails, that name keeps its previous addresses."""
+        """Resolve the seeds' DNS names concurrently. A seed whose lookup fails keeps its old addresses."""
         deadline, room = trio.current_time() + at_most_s, trio.Semaphore(AT_ONCE)
 
         async def look_up(seed: Seed) -> None:
@@ -155,7 +155,7 @@ class Seeds:
         cluster.alarms.update(UNANSWERED, unanswered if silent else None)
 
     async def run(self, cluster: Cluster, tell: Callable[[Sequence[Address]], None]) -> None:
-        """Resolve the names for ever, and pass the addresses to ``tell`` after each round."""
+        """Keep resolving the seeds' DNS names, and pass the addresses to ``tell`` after each round."""
         while True:
             self._wake = trio.Event()
             await self.look()

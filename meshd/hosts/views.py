@@ -37,7 +37,7 @@ class MemberShape(msgspec.Struct, frozen=True):
     draining: bool = msgspec.field()
     forgotten: bool = msgspec.field()
     gone: bool = msgspec.field()
-    expelled: bool = False  # an expelled host also counts as ``forgotten``
+    expelled: bool = False  # true if the host was expelled, in which case ``forgotten`` is true too
     # False if the latest expulsion did not list this host as staying, and it has not joined again.
     admitted: bool = True
 
@@ -71,9 +71,9 @@ class ExpelledShape(ForgottenShape, frozen=True):
     """The result of expelling a host."""
 
     staying: list[Staying] = []  # the hosts that get the new ring key
-    # The hosts in ``staying`` whose meshd is too old to reject hosts that are not in that list.
+    # The names of the staying hosts whose meshd is too old to reject hosts that the expulsion left out.
     not_upgraded: list[str] = []
-    left_out: list[str] = []  # the other members that need a new token to return
+    left_out: list[str] = []  # the members, other than the expelled host, that need a new token to return
 
 
 class DrainShape(msgspec.Struct, frozen=True):
@@ -111,7 +111,10 @@ def member(cluster: Cluster, found: Member, away: Set[HostId]) -> MemberShape:
 
 
 def members(cluster: Cluster, *, gone: bool = True) -> list[MemberShape]:
-    """List the members by name, then id. Hosts that are gone are included only with ``gone``."""
+    """List the members, sorted by name and id.
+
+    Hosts that were forgotten, or left a while ago, are included only if ``gone`` is true.
+    """
     ordered = sorted(cluster.members.values(), key=lambda m: (m.facts.name, m.id))
     away = cluster.gone()
     shown = [member(cluster, found, away) for found in ordered]
@@ -119,7 +122,7 @@ def members(cluster: Cluster, *, gone: bool = True) -> list[MemberShape]:
 
 
 def seeds(cluster: Cluster) -> list[Address]:
-    """Return addresses through which a new host can join: this host's, then up to two live peers'."""
+    """Return addresses through which a new host can join: this host's, then those of up to two live peers."""
     here = Address.unpack(cluster.members[cluster.me].facts.address, cluster.bound.port)
     others = [m.address for m in cluster.members.values() if m.state == "alive" and m.id != cluster.me]
     return [here, *others[:2]]

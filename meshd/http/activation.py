@@ -23,7 +23,7 @@ class PassedSockets:
         self._sockets = sockets
 
     def take(self, name: str) -> list[socket.socket]:
-        """Remove and return the non-blocking sockets passed under ``name``, if any."""
+        """Return the sockets that systemd passed under ``name``, if any. The caller must close them."""
         taken = [sock for named, sock in self._sockets if named == name]
         self._sockets = [(named, sock) for named, sock in self._sockets if named != name]
         return taken
@@ -46,8 +46,9 @@ def passed(
 ) -> Iterator[PassedSockets]:
     """Yield the sockets passed to this process, and close the unclaimed ones on exit.
 
-    The environment variables are removed, so that child processes do not inherit them. Raises Unavailable for
-    an unusable socket: ``dns`` must be UDP or TCP, and all others must be listening Unix stream sockets.
+    systemd's LISTEN_* environment variables are removed, so that child processes do not inherit them. Raises
+    Unavailable for a socket of the wrong type: sockets named ``dns`` must be UDP or TCP, and all others must
+    be listening Unix stream sockets.
     """
     pid, count, names = (environ.pop(name, "") for name in _VARIABLES)
     found = PassedSockets([])

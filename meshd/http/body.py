@@ -18,7 +18,7 @@ _NO_NESTING = bytes(set(range(256)) - set(b'[]{}"'))
 
 
 def decode(body: bytes, form: type[T]) -> T:
-    """Decode a JSON body into ``form``. Raises BadRequest.
+    """Decode a JSON body into the type ``form``. Raises BadRequest.
 
     A UTF-8 byte order mark is skipped (RFC 8259, 8.1) and a UTF-16 one is honoured, so that files written on
     Windows can be sent.
@@ -39,7 +39,7 @@ def decode(body: bytes, form: type[T]) -> T:
 
 
 def convert(value: object, form: type[T], where: str) -> T:
-    """Convert a decoded value into ``form``. Raises BadRequest.
+    """Convert a decoded JSON value into the type ``form``. Raises BadRequest.
 
     ``where`` is the value's path in the request, or "" for the request itself.
     """
@@ -87,7 +87,8 @@ def depth(body: bytes, enough: int) -> int:
 def _explain(message: str, form: Any) -> tuple[str, str]:
     """Split msgspec's "Expected `int` - at `$.mtu`" into the field and the problem.
 
-    If the message quotes a regular expression, the field's description is shown instead.
+    If the message quotes a regular expression, the field's description from the type ``form`` is returned as
+    the problem instead.
     """
     what, _, where = message.partition(" - at `$")
     field = where.rstrip("`").lstrip(".")
@@ -100,7 +101,10 @@ def _explain(message: str, form: Any) -> tuple[str, str]:
 
 
 def _description(form: Any, field: str) -> str:
-    """Return the description in a field's type, if any. ``field`` looks like "netns.path" or "aliases[1]"."""
+    """Return the description that the type ``form`` declares for a field, if any.
+
+    ``field`` is a path such as "netns.path" or "aliases[1]".
+    """
     name, _, inner = field.partition("[")[0].partition(".")
     wanted = next((f.type for f in msgspec.structs.fields(form) if f.encode_name == name), None)
     if inner:

@@ -24,7 +24,8 @@ from meshd.http.exchange import Handler, Request, Response, audit
 REQUEST_S = 10.0
 WRITE_S = 5.0
 HEADER_MAX_BYTES = 16 * 1024
-# The size of one write to a client. Each must finish in WRITE_S, so clients below 13 kB/s are disconnected.
+# The size of one write to a client. Each write must finish within WRITE_S, so a client that reads less than
+# 13 kB/s is disconnected.
 WRITE_BYTES = 64 * 1024
 LINGER_S = 1.0
 QUERY_FIELDS = 16
@@ -62,7 +63,7 @@ class Connection:
         self.bodiless = False  # true for a HEAD request, whose response has no body (RFC 9110, 9.3.2)
 
     async def run(self) -> None:
-        """Serve until either side is done."""
+        """Serve requests until the client or the server closes the connection."""
         while True:
             try:
                 request = await self._request()
@@ -84,8 +85,9 @@ class Connection:
     async def _serve(self, request: Request) -> None:
         """Handle a request and respond.
 
-        If slow clients use too much memory, a long response to a GET is replaced by a "busy" error. Other
-        responses never are, because a client that has changed something must learn the result.
+        If responses waiting for slow clients already use too much memory, a long response to a GET is
+        replaced by a "busy" error. Responses to other methods are never replaced, because a client that has
+        changed something must learn the result.
         """
         response = await self._handled(request)
         with self.server.sending(response) if request.method == "GET" else nullcontext(response) as answer:
@@ -124,7 +126,7 @@ class Connection:
         return Request(self.peer, head.method.decode("ascii"), path, query, body)
 
     async def _head(self) -> h11.Request | None:
-        """Wait for a request to begin, then read its head within API_HEADER_S."""
+        """Wait for a request to begin, then read its request line and headers within API_HEADER_S."""
         self.bodiless = False
         if not self.http.trailing_data[0]:
             with self.server.silent(self.peer) as scope:
@@ -175,7 +177,7 @@ class Connection:
 
     # --- answering --------------------------------------------------------------------------------------
     async def _answer(self, response: Response) -> None:
-        """Send a response. The connection is closed after a streamed one."""
+        """Send a response. If the response is a stream, the connection is closed afterwards."""
         headers = [("Content-Type", response.content_type), *response.headers]
         if response.stream is not None:
             headers.append(("Connection", "close"))
@@ -274,7 +276,7 @@ def _target(target: bytes) -> tuple[str, dict[str, str]]:
 
 
 def _hung_up(sock: socket.socket) -> bool:
-    """Return whether the other end is fully closed, as opposed to shut down for sending."""
+    """Return whether the client has closed the connection fully, and not only shut down its sending side."""
     poll = select.poll()
     poll.register(sock, 0)
     return any(mask & (select.POLLHUP | select.POLLERR) for _, mask in poll.poll(0))

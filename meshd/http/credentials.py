@@ -13,7 +13,7 @@ from typing import NamedTuple
 GROUPS_BYTES = 1024  # room for 256 group ids, the largest buffer that Python's getsockopt accepts
 
 _SO_PEERGROUPS = 59
-"""The socket option for the peer's supplementary groups (Linux 4.13, include/uapi/asm-generic/socket.h).
+"""The socket option that reads a client's supplementary groups (Linux 4.13, asm-generic/socket.h).
 
 Python's socket module lacks this constant.
 """
@@ -21,7 +21,7 @@ _UCRED = struct.Struct("=iII")
 
 
 class Peer(NamedTuple):
-    """The process that connected. ``groups`` are its primary and supplementary group ids."""
+    """The client process of a Unix socket connection. ``groups`` are its primary and supplementary gids."""
 
     uid: int
     gid: int
@@ -30,9 +30,9 @@ class Peer(NamedTuple):
 
 
 def credentials(sock: socket.socket) -> Peer:
-    """Read the peer's credentials (unix(7): SO_PEERCRED).
+    """Read the credentials of the client process (unix(7): SO_PEERCRED).
 
-    A peer with more groups than Python can read is treated as having only its primary group. Raises OSError
+    A client with more groups than Python can read is treated as having only its primary group. Raises OSError
     if the socket is not a connected Unix socket.
     """
     pid, uid, gid = _UCRED.unpack(sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _UCRED.size))
@@ -52,9 +52,9 @@ class Access(NamedTuple):
     readers: int | None
 
     def may_change(self, peer: Peer) -> bool:
-        """Return whether the peer may call the routes that need root."""
+        """Return whether the client may call the routes that need root."""
         return peer.uid in (0, self.own_uid)
 
     def may_read(self, peer: Peer) -> bool:
-        """Return whether the peer may use the API at all."""
+        """Return whether the client may use the API at all."""
         return self.may_change(peer) or self.readers in (peer.gid, *peer.groups)

@@ -13,7 +13,10 @@ NDJSON = "application/x-ndjson"
 
 
 class Request(NamedTuple):
-    """A complete request. ``path`` starts with "/" and is still percent-encoded. Query names are unique."""
+    """A complete HTTP request.
+
+    ``path`` starts with "/" and is still percent-encoded. No query parameter occurs twice.
+    """
 
     peer: Peer
     method: str

@@ -40,7 +40,7 @@ class Listeners(NamedTuple):
 
 
 def stand(path: str, mode: int, group: int | None, passed: Sequence[socket.socket]) -> Listeners:
-    """Return the sockets that systemd ``passed``, or else create one with ``listen``.
+    """Return the listening sockets that systemd ``passed``. If there are none, create a socket at ``path``.
 
     For passed sockets, the unit determines the path, mode and owner.
     """
@@ -55,8 +55,9 @@ def stand(path: str, mode: int, group: int | None, passed: Sequence[socket.socke
 def listen(path: str, mode: int, group: int | None = None) -> socket.socket:
     """Create a non-blocking listening socket at ``path``, replacing a stale one.
 
-    It is renamed into place only once its mode and group are set, so no other user can connect early. Raises
-    Conflict if the path is in use or is not a socket, and Unavailable if the directory is not writable.
+    The socket is created under a temporary name, and renamed to ``path`` once its mode and group are set, so
+    no other user can connect early. Raises Conflict if the path is in use or is not a socket, and Unavailable
+    if the directory is not writable.
     """
     _check_free(path)
     temporary = f"{path}.{secrets.token_hex(4)}"
@@ -69,7 +70,8 @@ def listen(path: str, mode: int, group: int | None = None) -> socket.socket:
             os.umask(old)
         try:
             if group is not None and Path(temporary).stat().st_gid != group:
-                os.chown(temporary, -1, group)  # avoided if possible, since the systemd unit forbids chown
+                # This call is skipped if the group is already right, because the systemd unit forbids chown.
+                os.chown(temporary, -1, group)
             Path(temporary).chmod(mode)
             sock.listen(BACKLOG)
             Path(temporary).rename(path)

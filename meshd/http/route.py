@@ -47,7 +47,7 @@ class Call(NamedTuple):
 
     cluster: Cluster
     request: Request
-    part: str  # the path's variable segment, unquoted, or ""
+    part: str  # the percent-decoded value of the path's variable, such as {network}; "" if there is none
 
     def switch(self, name: str, *, default: bool = False) -> bool:
         """Read a query parameter that is 0 or 1."""
@@ -65,13 +65,13 @@ class Made(NamedTuple, Generic[T]):
     """The result of a request that creates something unless it already exists."""
 
     value: T
-    new: bool  # the status is 201 if true, else 200
+    new: bool  # true if the object was created (HTTP 201), false if it already existed (HTTP 200)
 
 
 class Content(NamedTuple):
     """Describes the content of a Response that a handler builds itself."""
 
-    form: Any  # the type of the document, or of each line of a stream
+    form: Any  # the type of the response body, or of each line if the response is a stream
     media_type: str = JSON
     statuses: tuple[int, ...] = (200,)
 
@@ -89,10 +89,10 @@ SWITCH = ("0", "1")
 
 
 class Route(NamedTuple):
-    """One method on one path."""
+    """One route of the API: an HTTP method and a path, with their handler."""
 
     method: str
-    path: str  # its last segment may be a variable, such as {network}
+    path: str  # the URL path; its last segment may be a variable, such as {network}
     handler: Callable[..., Awaitable[Any]]
     verb: str = ""  # the action's name in the audit log; set if the route changes state or reveals a secret
     query: tuple[Query, ...] = ()
@@ -142,7 +142,7 @@ class Contract(NamedTuple):
     """The request and response types that a handler's signature declares."""
 
     body: Any  # the type of the request's body; None if it has none
-    optional: bool  # whether the body may be left out
+    optional: bool  # whether the request may omit its body
     answer: Content
 
 
@@ -161,5 +161,5 @@ def _contract(handler: Callable[..., Any]) -> Contract:
 
 
 def json_response(value: object, status: int = 200) -> Response:
-    """Encode a value as the answer."""
+    """Build an HTTP response with ``value`` as its JSON body."""
     return Response(status, msgspec.json.encode(value) + b"\n")

@@ -27,12 +27,13 @@ API_STOP_S = 5.0  # how long a stopping server waits for requests in progress
 
 CONNECTIONS = 64
 CONNECTIONS_PER_UID = 16
-CONNECTIONS_FOR_ROOT = 16  # this many of the CONNECTIONS slots are reserved for root
-LONG_BYTES = 1 << 20  # responses of this size or more count as long (see SENDING_BYTES)
-# The memory limit for long responses in progress. A listing of 100,000 endpoints takes 32 MiB.
+CONNECTIONS_FOR_ROOT = 16  # how many of the server's connection slots are reserved for root
+LONG_BYTES = 1 << 20  # responses of at least this size count against the memory limit SENDING_BYTES
+# The limit on the total size of large responses that are being sent. A listing of 100,000 endpoints takes
+# 32 MiB.
 SENDING_BYTES = 48 << 20
 ACCEPT_PAUSE_S = 0.1  # pause after running out of descriptors or memory
-IDLE_S = 30.0  # idle connections are closed after this
+IDLE_S = 30.0  # a connection is closed after being idle for this long
 
 
 def _canned(response: Response) -> bytes:
@@ -61,9 +62,9 @@ _SHORTAGE = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM})
 class Server:
     """Serves listening Unix sockets with one handler.
 
-    ``handle`` answers requests, and ``refuse`` turns its errors into responses. An exception that is not a
-    MeshdError is a bug in meshd, and is logged. ``admits`` decides whether a peer may send requests at all.
-    ``loop`` is the watchdog heartbeat of the accept loop.
+    ``handle`` answers requests, and ``refuse`` turns the errors that ``handle`` raises into responses. An
+    exception that is not a MeshdError is a bug in meshd, and is logged. ``admits`` decides whether a client
+    may send requests at all. ``loop`` is the watchdog heartbeat of the accept loop.
     """
 
     def __init__(
@@ -88,8 +89,9 @@ class Server:
         self.stopping = False
         self._connections = connections
         self._peer_of = peer_of
-        self._taken: Counter[int] = Counter()  # connections by uid
-        self._sending: dict[object, bytes] = {}  # long responses in progress, one entry per client
+        self._taken: Counter[int] = Counter()  # the number of open connections of each uid
+        # The bodies of the large responses that are being sent, one per client.
+        self._sending: dict[object, bytes] = {}
         self._waiting: set[trio.CancelScope] = set()
         # Idle connections, oldest first: cancel scope -> (client's uid, time at which it became idle).
         self._silent: dict[trio.CancelScope, tuple[int, float]] = {}
@@ -163,7 +165,7 @@ class Server:
             self._loop.goes_round()
             with self.waiting(self._loop.every_s) as scope:
                 await trio.lowlevel.wait_readable(listener)
-            if scope.cancelled_caught:  # stopping, or timed out
+            if scope.cancelled_caught:  # the server is stopping, or the wait for a connection timed out
                 continue
             try:
                 sock, _ = listener.accept()
@@ -190,7 +192,7 @@ class Server:
                 )
 
     def _take(self, uid: int) -> bool:
-        """Claim a connection slot, or return False if there is none. Root is limited only by the total."""
+        """Claim a connection slot for a user, or return False if none is free. Root has no per-user limit."""
         total = self._taken.total()
         free = total < self._connections
         if uid != 0:

@@ -14,9 +14,10 @@ from meshd.plan.rulesets import Ruleset
 
 DESTINATION = bytes.fromhex("0180c200000f")  # a MAC that IEEE 802.1Q reserves, so bridges do not forward it
 ETHER_TYPE = bytes.fromhex("88b5")  # the EtherType that IEEE reserves for local experiments
-NONCE_BYTES = 5  # size of a test's random id, which its probes carry at the end of their source MAC
+NONCE_BYTES = 5  # the size of a path test's random id, which forms the last bytes of each probe's source MAC
 VNI_VALID = 0x08  # VXLAN's I flag (RFC 7348)
-REMEMBERED_S = 10  # how long the receiver's kernel remembers a probe; longer than all attempts of one test
+# How long a received probe stays in the nftables set; longer than all attempts of one path test.
+REMEMBERED_S = 10
 
 CHAINS = f"""\
 	chain m_probes {{
@@ -26,9 +27,10 @@ CHAINS = f"""\
 
 
 def ruleset() -> Ruleset:
-    """Return the nftables rules that add each received probe's source MAC to the set ``arrived``."""
+    """Return the nftables rules that add each received probe's source MAC to the nftables set ``arrived``."""
     sets = {
-        # This set holds DESTINATION while this host expects probes, and is empty otherwise.
+        # This nftables set holds the probes' destination MAC while this host expects probes, and is empty
+        # otherwise.
         "probed": SetSpec("bridge", key=("ether_addr",)),
         "arrived": SetSpec("bridge", key=("ether_addr",), learned=True, size=8192, timeout_s=REMEMBERED_S),
     }

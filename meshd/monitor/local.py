@@ -1,7 +1,7 @@
 """Polls for faults on this host that cause no kernel event, or that meshd must report but not repair.
 
-They are a full conntrack table, a change of the forwarding sysctls, and a container whose interface is down
-or has lost its address or MAC.
+The faults are a full conntrack table, a change of the forwarding sysctls, and a container whose interface is
+down or has lost its address or MAC.
 """
 
 import itertools
@@ -19,7 +19,8 @@ from meshd.runtime.cluster import Cluster
 CONNTRACK_FULL = AlarmKind("conntrack-full", check="conntrack")
 BROKEN_ENDPOINT = AlarmKind("broken-endpoint", check="endpoints")
 FULL = 0.99  # conntrack counts as full at this fraction; entries keep expiring, so it rarely reaches 100%
-# Reading one container's interface takes three netlink requests. These two values bound the idle cost.
+# Reading one container's interface takes three netlink requests. To limit the idle daemon's CPU use, only a
+# few endpoints are inspected at a time, with a pause between batches.
 BATCH = 8  # endpoints inspected at a time
 BATCH_EVERY_S = 30.0
 SYSCTLS = "/proc/sys/net"
@@ -36,9 +37,11 @@ class LocalChecks:
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
-        self._due: list[EndpointId] = []  # the endpoints that the current pass has not reached yet
-        self._batch_at = 0.0  # when the next batch of them is inspected
-        self._suspects: list[EndpointId] = []  # endpoints whose fault was seen only once
+        # The endpoints that are still to be inspected in the current pass over all endpoints.
+        self._due: list[EndpointId] = []
+        self._batch_at = 0.0  # when the next batch of endpoints is due for inspection
+        # Endpoints whose fault was seen once, and is reported if the next check sees it again.
+        self._suspects: list[EndpointId] = []
         self._faults: dict[EndpointId, str] = {}  # the reported faults, least recently inspected first
 
     async def run(self, *, thorough: bool = False) -> None:
@@ -67,10 +70,12 @@ class LocalChecks:
             return
         faults = await self._inspect(batch)
         if any(id_ in self._faults and not faults[id_] for id_ in batch):
-            # One repair often ends many faults, which would take long to notice batch by batch.
+            # An endpoint has recovered. One repair often fixes many endpoints, so recheck all faulty ones now
+            # instead of batch by batch.
             faults |= await self._inspect([id_ for id_ in self._faults if id_ not in faults])
         for id_, fault in faults.items():
-            # An interface is also down while a runtime sets it up, so a fault must be seen twice.
+            # An interface is also down while a container runtime sets it up. So a fault is reported only when
+            # it is seen twice, or in a thorough check.
             confirmed = self._faults.pop(id_, "") or id_ in suspects or thorough
             if fault and confirmed:
                 self._faults[id_] = fault
@@ -82,7 +87,10 @@ class LocalChecks:
         cluster.alarms.update(BROKEN_ENDPOINT, alarm)
 
     def _next_batch(self) -> list[EndpointId]:
-        """Return some broken endpoints and the next ones in turn, or nothing if it is too early."""
+        """Return the endpoints to inspect now: some that are known to be faulty, and the next few in turn.
+
+        Returns an empty list if the previous batch was less than BATCH_EVERY_S ago.
+        """
         cluster = self._cluster
         if cluster.now() < self._batch_at:
             return []
@@ -108,7 +116,8 @@ class LocalChecks:
     def _fault(self, id_: EndpointId, found: PeerDevice | None) -> str:
         """Describe what is wrong with an endpoint's interface, or return ""."""
         at, endpoint = self._cluster.attachments.get(id_), self._cluster.endpoints.get(id_)
-        # An interface that is not found is not in its container yet, or is gone, which removes the endpoint.
+        # A missing interface is no fault. Either it has not been moved into its container yet, or it was
+        # deleted and the endpoint will be released.
         if at is None or endpoint is None or found is None:
             return ""
         called = f"{endpoint.name or text_id(id_)[:8]}'s interface {found.name}"

@@ -26,7 +26,7 @@ from meshd.runtime.cluster import Cluster
 from meshd.state.networks.encrypted import is_encrypted
 
 CAPABILITY = "probes"
-ROUND_S = 3.0  # each round tests the next peer, so 15 peers take 45 s
+ROUND_S = 3.0  # the interval between rounds of path tests; each round tests one peer, so 15 peers take 45 s
 NEW_AFTER_S = 1.0  # delay before a new path's first test, so that both hosts can program their kernels
 ATTEMPTS, ATTEMPT_S = 4, 1.0
 RETRY_FRAMES = 3  # each retry sends this many probes, so that partial loss does not count as an outage
@@ -36,25 +36,27 @@ BROKEN_PATH = AlarmKind("broken-path", check="data plane", fatal=True)
 
 
 class Outage(NamedTuple):
-    """One direction of a path on which no probe arrives."""
+    """A broken direction of the data path between two hosts: no probe from ``source`` reaches ``target``."""
 
     source: HostId
     target: HostId
     encrypted: bool
-    refusal: str = ""  # the error with which this host's kernel refuses to send
+    refusal: str = ""  # the error message if this host's kernel refuses to send the probes, or ""
 
 
 class Prober:
-    """Probes paths, and keeps the list of outages."""
+    """Probes the VXLAN and WireGuard paths to other hosts, and keeps the list of broken paths."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
         self._schedule = Schedule()
         self._networks: dict[Path, list[NetworkId]] = {}  # the networks that use each path
-        self._stale = True  # whether ``_networks`` must be recomputed
-        self._turns = itertools.count()  # used to pick a different one of a path's networks for each test
+        self._stale = True  # whether the paths that are in use must be recomputed
+        # A counter that makes successive tests of a path use different networks.
+        self._turns = itertools.count()
         self._testing: set[Path] = set()
-        self._answers: dict[tuple[HostId, bytes], trio.MemorySendChannel[bool]] = {}  # by host and nonce
+        # The channel on which each running test awaits its answer, keyed by the peer and the test's nonce.
+        self._answers: dict[tuple[HostId, bytes], trio.MemorySendChannel[bool]] = {}
         self._outgoing: dict[Path, Outage] = {}
         self._incoming: dict[Path, Outage] = {}
         self.ruleset = frames.ruleset()
@@ -101,7 +103,7 @@ class Prober:
         self._report()
 
     async def _test(self, path: Path) -> None:
-        """Probe one path until a probe arrives or ATTEMPTS have failed, and record the result."""
+        """Probe one path until a probe arrives or ATTEMPTS tries are reported lost. Record the result."""
         cluster, networks = self._cluster, self._networks.get(path, [])
         nonce, lost, refusal = cluster.entropy(frames.NONCE_BYTES), 0, ""
         network = networks[next(self._turns) % len(networks)] if networks else b""
@@ -130,7 +132,7 @@ class Prober:
             self._report()
 
     def _send(self, path: Path, network: NetworkId, nonce: bytes, count: int) -> str:
-        """Send probes, and return the error if the kernel refuses them."""
+        """Send ``count`` probes along a path. Return the error message if the kernel refuses, or else ""."""
         cluster = self._cluster
         source, target = (
             text_ip(tunnel.address(cluster.mark, host) if path.encrypted else cluster.hosts[host].vtep)
@@ -158,7 +160,7 @@ class Prober:
                 waiting.send_nowait(answer.arrived)
 
     async def answer(self, peer: HostId, ask: PathAsk) -> None:
-        """Tell a peer whether its probe arrived. Send no answer if this host was not ready to record it."""
+        """Tell a peer whether its probe has arrived. Stay silent if this host was not watching for probes."""
         cluster = self._cluster
         if not cluster.ready:
             return
@@ -178,11 +180,13 @@ class Prober:
         arrived = self.ruleset.key("arrived", frames.source_mac(ask.nonce)) in seen
         cluster.send(peer, [PathAnswer(ask.nonce, arrived)])
         if arrived and self._incoming.pop(path, None) is not None:
-            self._schedule.retest(self._outgoing)  # a repair often mends both directions
+            # The path from the peer has recovered, so this host's broken outgoing paths may have too.
+            self._schedule.retest(self._outgoing)
             self._report()
         elif not arrived and ask.last and path in self._networks and path not in self._incoming:
             self._incoming[path] = Outage(peer, cluster.me, path.encrypted)
-            self._schedule.retest([path])  # the way back is probably broken too
+            # The path from the peer is broken, so the path to the peer probably is too.
+            self._schedule.retest([path])
             self._report()
 
     def _report(self) -> None:

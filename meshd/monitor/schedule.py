@@ -26,7 +26,8 @@ class Schedule:
 
     def __init__(self) -> None:
         self._new: dict[Path, None] = {}
-        self._known: dict[Path, None] = {}  # least recently tested first
+        # The paths that have been tested before, least recently tested first.
+        self._known: dict[Path, None] = {}
 
     @property
     def has_new(self) -> bool:
@@ -34,7 +35,7 @@ class Schedule:
         return bool(self._new)
 
     def update(self, paths: Set[Path]) -> None:
-        """Set the paths that are in use."""
+        """Replace the paths to test with ``paths``. Those that were not tested before count as new."""
         self._known = {path: None for path in self._known if path in paths}
         self._new = dict.fromkeys(sorted(paths - self._known.keys()))
 
@@ -45,7 +46,7 @@ class Schedule:
             self._new[path] = None
 
     def take_new(self) -> list[Path]:
-        """Return the paths that wait for their first test."""
+        """Return up to NEW_PER_ROUND paths that await their first test, and mark them as tested."""
         return self._take([*self._new][:NEW_PER_ROUND])
 
     def take_round(self, broken: Collection[Path]) -> list[Path]:

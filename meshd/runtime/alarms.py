@@ -42,7 +42,7 @@ class Alarms(Mapping[str, str]):
             log.info("alarm over", kind=kind.code)
 
     def update(self, kind: AlarmKind, alarm: Alarm | None) -> None:
-        """Apply the result of a check for ``kind``: report the alarm, or clear it if there is none."""
+        """Raise ``alarm``, or, if it is None, clear the active alarm of this ``kind``."""
         if alarm is None:
             self.clear(kind)
         else:

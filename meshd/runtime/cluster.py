@@ -101,7 +101,7 @@ class Cluster(Tables):
         self.secret = secret
         self.operator = operator  # the operator's public key that this host trusts, or b"" if there is none
         self.former_operators = former_operators
-        """Earlier operator keys whose expulsions this host still accepts."""
+        """The operator's earlier public keys. This host still accepts expulsions signed with them."""
         self.tunnel_key = tunnel_key  # this host's public WireGuard key
         self.mark = mark
         self.kernel = kernel
@@ -109,7 +109,7 @@ class Cluster(Tables):
         self.events = EventBus(time.time)
         self.alarms = Alarms(self.events.publish)
         self.aged: frozenset[HostId] = frozenset()
-        """Failed hosts whose FDB and neighbour entries have expired."""
+        """The hosts that have been failed for so long that their FDB and neighbour entries are deleted."""
         self.lag = Lag()
         self.disk = disk
         self.bound = bound  # the address to which the gossip sockets were bound at start-up
@@ -121,7 +121,7 @@ class Cluster(Tables):
         self.forwarding: Forwarding | None = None
         self.ready = False
         self.kept: frozenset[NetworkId] = frozenset()
-        """Networks that have running containers but no record (see ``keep``)."""
+        """Networks that have running containers but no record. Their devices are kept in the kernel."""
         self._keeps_tunnel = False
         self.served = Served()  # the addresses and networks of load-balanced services
         self.bridge_netfilter = brnetfilter.is_loaded()
@@ -139,7 +139,7 @@ class Cluster(Tables):
             self.hooks.index(change)
 
     def part(self, form: type[T]) -> T:
-        """Return a feature's state, given its class (Hooks.parts)."""
+        """Return the object of class ``form`` in which a feature keeps its state (Hooks.parts)."""
         return self.hooks.part(form)
 
     def start(self, nursery: trio.Nursery) -> None:
@@ -165,8 +165,9 @@ class Cluster(Tables):
     def allocation_stopped(self) -> str:
         """The reason why this host must not allocate addresses, or "" if it may.
 
-        Allocation stops when the host is leaving, when its identity was cloned, and when it has lost state
-        and not yet learnt from its peers which addresses it handed out (Node.in_sync).
+        Allocation stops while this host is leaving, and while another daemon has its identity. It also stops
+        after this host has lost state, until it has learnt from its peers which addresses it handed out
+        (Node.in_sync).
         """
         return self.alarms.allocation_stopped
 
@@ -222,7 +223,7 @@ class Cluster(Tables):
     def tunnel(self, coming: Iterable[NetworkId] = ()) -> tunnel.Tunnel | None:
         """Return the desired state of the WireGuard tunnel, or None if no encrypted network is in use here.
 
-        ``coming`` lists networks whose first local endpoint has no record yet.
+        ``coming`` lists networks that count as in use because an endpoint is being attached to them.
         """
         here = {*self.networks_in_use(), *coming}
         encrypted = [id_ for id_ in here if id_ in self.networks and is_encrypted(self.networks[id_])]
@@ -243,14 +244,14 @@ class Cluster(Tables):
             self.reprogram(network)
 
     def use(self, settings: Settings) -> None:
-        """Apply new settings. hosts/reload.py lists those that can change at run time."""
+        """Apply new settings. hosts/reload.py lists the settings that can change at run time."""
         before, self.settings = self.settings, settings
         if before.firewall != settings.firewall:
             self.reprogram(None)
 
     # --- changing -------------------------------------------------------------------------------------------
     async def commit(self, items: Sequence[Item], forget: Sequence[Key] = ()) -> None:
-        """Write items to disk, then put them in the store and broadcast them.
+        """Write records to disk, then put them in the in-memory store and broadcast them.
 
         ``forget`` names host-local records to delete in the same write. The commit completes even if the
         caller is cancelled, because the store must match the disk.
@@ -259,7 +260,8 @@ class Cluster(Tables):
         """
         items = [self.node.authority.sign(item) if carries_authority(item) else item for item in items]
         for item in items:
-            decode_item(encode_item(item), local=True)  # check field ranges before peers would
+            # Raises if a field is out of range, since peers would reject such a record.
+            decode_item(encode_item(item), local=True)
 
         def put() -> None:
             for key in forget:
@@ -267,7 +269,8 @@ class Cluster(Tables):
             self._durable = {(item.key, item.version) for item in items}
             self.node.put(items, self.now())
             self.gossip.pump()
-            self._durable.clear()  # ``on_event`` never saw the items that the store rejected as not newer
+            # Drop leftovers: records that the store rejected as not newer caused no event.
+            self._durable.clear()
 
         with trio.CancelScope(shield=True):
             await self.disk.commit([*items, *forget], put)
@@ -282,7 +285,10 @@ class Cluster(Tables):
         return self._sequence
 
     async def collect_tombstones(self) -> None:
-        """Let hosts drop this host's endpoint tombstones if there are many. This takes two calls."""
+        """If this host's endpoints have left many tombstones, write the records that let hosts drop them.
+
+        Call periodically: one call renumbers the live endpoint records, and a later call raises the floor.
+        """
         items = self.store.collect(self.me)
         if items:
             # ``Store.collect`` has used new sequence numbers, which ``next_seq`` must not return again.
@@ -333,7 +339,7 @@ class Cluster(Tables):
         change = event.change
         item = change.item
         if item is None:
-            pass  # the record fell below its host's floor; that floor is already on disk, so write nothing
+            pass  # the record was dropped because its writer's floor rose; the new floor is already on disk
         elif (item.key, item.version) in self._durable:
             self._durable.discard((item.key, item.version))
         else:
@@ -350,7 +356,7 @@ class Cluster(Tables):
             self.hooks.on_event(event)
 
     def reprogram(self, network: NetworkId | None, endpoint: EndpointId | None = None) -> None:
-        """Update the kernel for a network (None: all networks), or for one of its endpoints or services."""
+        """Update the kernel for one endpoint or service, for one network, or (with None) for all networks."""
         if self._nursery is not None:
             self.reconciler.changed(network, endpoint)
 

@@ -45,7 +45,7 @@ class DiskWriter:
         return self._journal.size
 
     async def commit(self, entries: Iterable[Entry], then: Callable[[], None] = lambda: None) -> None:
-        """Write ``entries`` to disk, then call ``then``.
+        """Write ``entries`` to the journal, and call the function ``then`` once they are on disk.
 
         ``then`` must not fail. Callbacks run in journal order and before the next write, so that memory holds
         exactly the state that a restart would read.
@@ -67,10 +67,10 @@ class DiskWriter:
             raise Unavailable("this daemon is stopping; nothing was changed", "try again once it is running")
 
     def note(self, entry: Entry) -> None:
-        """Queue an entry without waiting for the write. Use this for records that peers can send again.
+        """Queue a journal entry without waiting for the write. Use it for records that peers can resend.
 
-        Only the latest entry per key is kept, so the queue grows no larger than the store even if the disk
-        fails for hours.
+        Only the latest entry for each record is kept, so the queue grows no larger than the store even if the
+        disk fails for hours.
         """
         key = entry.key if isinstance(entry, Item) else entry
         self._notes.pop(key, None)
@@ -78,27 +78,30 @@ class DiskWriter:
         self._wake.set()
 
     def compact_soon(self) -> None:
-        """Schedule a snapshot to replace the journal, so that a withdrawn record disappears from disk too."""
+        """Replace the journal with a snapshot soon, to erase records that an expulsion has withdrawn."""
         self._compact_above = -1
         self._wake.set()
 
     def keep_reserve(self) -> None:
-        """Set aside disk space for deletions, at start-up. Sets ``trouble`` if that fails. Blocks."""
+        """Set aside disk space, so that records can be deleted on a full disk. Blocks; call at start-up.
+
+        If the space cannot be set aside, the error is stored in ``trouble``.
+        """
         try:
             self._journal.keep_reserve()
         except OSError as error:
             self.trouble = error.strerror or str(error)
 
     def recheck(self) -> None:
-        """Retry a failing disk even though there is nothing to write."""
+        """If the last write failed, test the disk again, even if there is nothing to write."""
         if self.trouble:
             self._wake.set()
 
     async def run(self, everything: Callable[[], Iterable[Item]]) -> None:
-        """Write queued entries until cancelled.
+        """Write queued journal entries until cancelled.
 
-        ``everything`` returns all items, for the snapshot that replaces a long journal. On exit, this method
-        wakes all tasks that wait in ``commit``, because they cannot be cancelled (Cluster.commit).
+        ``everything`` returns all records, for the snapshot that replaces a long journal. On exit, this
+        method wakes all tasks that wait in ``commit``, because they cannot be cancelled (Cluster.commit).
         """
         try:
             while True:
@@ -116,7 +119,8 @@ class DiskWriter:
                 waiter.done.set()
 
     async def _compact(self, items: list[Item]) -> None:
-        self._compact_above = JOURNAL_MAX_BYTES  # reset it early, since ``compact_soon`` may set it again
+        # Reset the size limit before the write, during which ``compact_soon`` may lower it again.
+        self._compact_above = JOURNAL_MAX_BYTES
         try:
             await self._worker.run(self._journal.compact, items)
         except OSError as refused:  # the journal keeps growing, and nothing is lost
@@ -145,10 +149,11 @@ class DiskWriter:
             if waiter.written:
                 waiter.then()
             waiter.done.set()
-        del self._waiters[: len(waiters)]  # delete them last, so that ``run`` still wakes them after an error
+        # Remove the waiters last, so that ``run`` still wakes them if an exception occurs above.
+        del self._waiters[: len(waiters)]
 
     async def _write_releases(self, waiters: list["_Waiter"], error: OSError) -> list["_Waiter"]:
-        """On a full disk, write the commits that only delete records into the reserved space. Return them."""
+        """On a full disk, write commits that only delete records to the reserved space, and return them."""
         releases = [waiter for waiter in waiters if waiter.gives_up]
         if not releases or error.errno not in _FULL:
             return []

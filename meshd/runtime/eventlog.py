@@ -37,7 +37,8 @@ from meshd.swim.members import State
 
 log = structlog.get_logger()
 
-# The most objects that a kernel-repaired or kernel-fight event names. The rest are only counted.
+# The most kernel objects that a `kernel-repaired` or `kernel-fight` event lists by name. Further objects are
+# only counted.
 REPAIRS_NAMED_MAX = 8
 # When a host fails or returns, at most this many of its endpoints get an event. The rest are only counted.
 STALE_EVENTS_MAX = 32
@@ -148,7 +149,7 @@ class EventLog:
             self._publish("conflict", alarm=QUARANTINE.code, network=name, hosts=[one, other], text=text)
 
     def _range(self, network_id: NetworkId, start: int, size: int) -> str:
-        """Return a range of indices as its first and last address."""
+        """Format a range of address indices as its first and last IP address."""
         network = self._cluster.networks.get(network_id)
         layout = Layout.build(network_id, network) if network is not None else None
         space = layout.space_at(start) if layout is not None else None
@@ -159,10 +160,11 @@ class EventLog:
 
     # --- members --------------------------------------------------------------------------------------------
     def membership(self, event: NodeEvent) -> None:
-        """Report a change in a member's state, and the effect on its endpoints."""
+        """Report a change in a member's state, and the effect on that member's endpoints."""
         match event:
             case swim.MemberAlive():
-                self._member("member-alive", event.id, was=event.was or None)  # None: a new member
+                # ``was`` is None for a new member.
+                self._member("member-alive", event.id, was=event.was or None)
                 if event.was == State.FAILED:
                     self._endpoints("endpoint-up", event.id)
             case swim.MemberSuspect():
@@ -194,7 +196,7 @@ class EventLog:
         self._publish(kind, host=name, id=text_id(host), **fields)
 
     def _endpoints(self, kind: str, host: HostId) -> None:
-        """Publish an event for each of a host's endpoints, up to STALE_EVENTS_MAX, then one for the rest."""
+        """Publish one event for each of a host's endpoints. Those beyond STALE_EVENTS_MAX share an event."""
         endpoints = self._cluster.endpoints
         found = [*endpoints.of(host)]
         for id_ in found[:STALE_EVENTS_MAX]:
@@ -231,7 +233,8 @@ def hooks(cluster: Cluster) -> Hooks:
     reported = (Kind.FORGOTTEN, Kind.NETWORK, Kind.LOCAL_NETWORK, Kind.ENDPOINT, Kind.LOCAL_ENDPOINT)
     return Hooks(
         parts=[events],
-        index={Kind.GRANT: grant_stored},  # ``index`` also runs at start-up, so old conflicts are reported
+        # An ``index`` hook also runs at start-up, so conflicts among stored grants are reported too.
+        index={Kind.GRANT: grant_stored},
         on_record=dict.fromkeys(reported, events.changed),
         on_event={
             **dict.fromkeys(get_args(swim.SwimEvent), events.membership),

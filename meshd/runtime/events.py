@@ -10,7 +10,8 @@ from typing import Any
 
 import trio
 
-# The number of events kept as history. A subscriber that falls twice this far behind gets `resync`.
+# The number of events kept as history. A subscriber that falls twice as many events behind loses them, and
+# receives a `resync` event instead.
 EVENTS_KEPT = 256
 
 Event = dict[str, Any]  # ``{"time": unix seconds, "kind": str, ...}``, serialisable as JSON

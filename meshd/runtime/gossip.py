@@ -86,7 +86,8 @@ class Gossip:
         self._unsent = (-math.inf, "")  # time and text of the last send error
         self.sent = self.received = self.send_errors = 0
         self._pumping = False
-        self._tag = b""  # the session tag that the socket filter accepts
+        # The tag of this host's session, which a datagram must carry to pass the socket filter.
+        self._tag = b""
         self._receive_bytes = DATAGRAM_MAX_BYTES
         self._unfragmented = [(socket.IPPROTO_IP, _IP_MTU_DISCOVER, _PMTUDISC_PROBE)]
         if sock.family == socket.AF_INET6:  # IPv6 fragments at the sender unless DONTFRAG is set
@@ -120,9 +121,13 @@ class Gossip:
         before.close()
 
     def pump(self) -> None:
-        """Send the node's datagrams, dispatch its events and re-arm the timer. Call after every change."""
+        """Send the gossip core's datagrams, dispatch its events and re-arm the timer.
+
+        Call this after every change to the gossip core.
+        """
         if self._pumping:
-            return  # re-entered from an event handler; the outer call will send the new output
+            # An event handler has called this method again; the outer call will send the new datagrams.
+            return
         self._pumping = True
         try:
             while True:
@@ -130,7 +135,8 @@ class Gossip:
                 probes = self.node.take_probes()
                 if not (datagrams or events or probes):
                     break
-                # New session: update the socket filter before sending, or it would drop the replies.
+                # If a new session has begun, update the socket filter before sending. The old filter would
+                # drop the replies.
                 if self._tag != self.node.sealer.tag:
                     self._tag = self.node.sealer.tag
                     keep_junk_out(self._sock, self._tag)
@@ -176,7 +182,7 @@ class Gossip:
         """Receive datagrams and run the timer until cancelled.
 
         The timer fires at least once in ``every_s`` seconds, and calls ``woken`` with the seconds by which it
-        was late. Callers can run small periodic checks there, for which a separate timer would be too costly.
+        was late. ``woken`` can run small periodic checks, for which a separate timer would be too costly.
         """
         self._every_s = min(every_s, self._loop.every_s)
         async with trio.open_nursery() as nursery:

@@ -42,7 +42,7 @@ class Job(NamedTuple):
     """A periodic job (housekeeping.py). If it raises MeshdError, the other jobs still run."""
 
     run: Callable[[], object]  # a plain or an async function
-    needs_sync: bool = False  # skip it until this host is in sync with its peers
+    needs_sync: bool = False  # skip the job until this host's records match its peers'
     # The minimum interval between runs; with 0, the job runs in every housekeeping round.
     every_s: float = 0.0
 
@@ -54,20 +54,26 @@ class Hooks:
     parts: Sequence[object] = ()
     """The objects that hold the feature's state. ``cluster.part(cls)`` finds each by its class."""
     index: Mapping[int, Callable[[Change], None]] = field(default_factory=dict)
-    """By record kind: updates the feature's lookup tables, and does nothing else.
+    """Maps a record kind to a function that updates the feature's lookup tables, and does nothing else.
 
-    It is called for each stored record at start-up, in any order, and then for each change.
+    The function is called for each stored record at start-up, in any order, and then for each change.
     """
     on_record: Mapping[int, Callable[[Update], None]] = field(default_factory=dict)
-    """By record kind: reacts to a change, once all lookup tables reflect it. It is not called at start-up."""
+    """Maps a record kind to a function that reacts to a changed record.
+
+    The function runs once all lookup tables reflect the change. It is not called at start-up.
+    """
     on_event: Mapping[type, Callable[[Any], None]] = field(default_factory=dict)
-    """By class: reacts to an event of the gossip core (node/events.py, swim/events.py) or the reconciler."""
+    """Maps an event class to its handler (node/events.py, swim/events.py, runtime/reports.py)."""
     on_message: Mapping[type, Callable[[HostId, Any], None]] = field(default_factory=dict)
-    """By class: handles a message (messages.py) that a peer has sent with ``cluster.send``."""
+    """Maps a message class (messages.py) to the handler for such messages from peers."""
     tasks: Sequence[Callable[[], Awaitable[None]]] = ()
     """Background tasks. They start once the kernel's state is adopted, and run until the daemon stops."""
     on_leave: Sequence[Callable[[], Awaitable[None]]] = ()
-    """Remove the feature's kernel objects, other than its rulesets, after this host has left."""
+    """Functions that remove the feature's kernel objects after this host has left the cluster.
+
+    They need not remove the nftables tables in ``rulesets``.
+    """
     jobs: Sequence[Job] = ()
     """Periodic jobs, which run in this order."""
     rulesets: Sequence[Ruleset] = ()
@@ -75,7 +81,10 @@ class Hooks:
     checks: Sequence[Callable[[], Iterable[Finding]]] = ()
     """Checks that `meshctl doctor` runs. An alarm needs no check, because doctor lists all active alarms."""
     queries: Mapping[str, Callable[[bytes], Awaitable[object]]] = field(default_factory=dict)
-    """By name: answers another host's query (hosts/queries.py), given its JSON. It may raise MeshdError."""
+    """Maps a query's name to the function that answers it for another host (hosts/queries.py).
+
+    The function receives the query's JSON body, and may raise MeshdError.
+    """
 
 
 class Registry:

@@ -16,14 +16,14 @@ class Lag:
         self._worst: deque[tuple[float, float]] = deque()  # (time, lag) samples, in order of decreasing lag
 
     def note(self, now: float, lag: float) -> None:
-        """Add a sample."""
+        """Record that the event loop woke up ``lag`` seconds late at the time ``now``."""
         self.last_s = lag
         while self._worst and self._worst[-1][1] <= lag:
             self._worst.pop()
         self._worst.append((now, lag))
 
     def worst_s(self, now: float) -> float:
-        """Return the largest sample in the LAG_WINDOW_S before ``now``, or 0.0 if there is none."""
+        """Return the largest lag in the LAG_WINDOW_S before ``now``, or 0.0 if none was recorded."""
         while self._worst and now - self._worst[0][0] > LAG_WINDOW_S:
             self._worst.popleft()
         return self._worst[0][1] if self._worst else 0.0

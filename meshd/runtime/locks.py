@@ -23,9 +23,10 @@ class Reserved(msgspec.Struct, frozen=True):
     network: NetworkId
     endpoint: EndpointId  # the id that the endpoint will have
     allotted: Allotted
-    until: float  # expiry, in monotonic seconds
-    families: frozenset[int]  # the IP families whose address has already been returned to the runtime
-    named: bool = False  # the runtime asked for a specific address
+    until: float  # when the reservation expires, in monotonic seconds
+    # The IP versions for which the container runtime has already been given its address.
+    families: frozenset[int]
+    named: bool = False  # the container runtime asked for a specific address
     container: str = ""  # the container's name, if the runtime sent it with the address request
 
 
@@ -50,47 +51,58 @@ class KeyedLock:
             yield
         finally:
             lock.release()
-            if not lock.locked():  # trio hands a released lock straight to the next waiter
+            # If the lock is free now, no task waits: trio hands a released lock to the next waiter.
+            if not lock.locked():
                 del self._locks[key]
 
 
 class Locks:
-    """The daemon's locks. Acquire ``call`` before ``place``, and ``place`` before ``plugging``."""
+    """The daemon's locks.
+
+    To avoid deadlocks, acquire them in this order: ``call`` (a container runtime's request), ``place`` (an
+    interface name in a namespace), ``plugging`` (an endpoint's device).
+    """
 
     def __init__(self) -> None:
         # Serialises a container runtime's calls for one endpoint (key: Attachment.owner). If the runtime
         # gives up on a call, the daemon still finishes it, and the runtime's next call must see the result.
         self.call = KeyedLock()
-        self.place = KeyedLock()  # serialises operations on one container interface (key: namespace and name)
-        # Serialises changes to an endpoint's device, so that a reattach waits until the old one is deleted.
+        # Serialises operations on one container interface, identified by its namespace and name.
+        self.place = KeyedLock()
+        # Serialises changes to an endpoint's device, so that a reattach waits until the old device is
+        # deleted.
         self.plugging = KeyedLock()
-        # Allows one request for an address block per network at a time, so waiting tasks share the block.
+        # Held while this host asks peers for an address block of a network. Other tasks that need an address
+        # wait, and then use the same block.
         self.asking = KeyedLock()
-        # Held while the IPv4 and IPv6 addresses of one index are made separately allocatable.
+        # Held while an address index is split, so that its IPv4 and its IPv6 address can be allocated to
+        # different endpoints (addresses/split.py).
         self.splitting = KeyedLock()
-        self.hosting = KeyedLock()  # held while the host's own endpoint on a network is added or removed
+        # Held while this host's --host-access endpoint on a network is added or removed.
+        self.hosting = KeyedLock()
         self._attaching: dict[NetworkId, dict[EndpointId, trio.Event]] = {}
         self._fetching: set[NetworkId] = set()
         self._closing: set[NetworkId] = set()
         self.publishing: PortIndex[EndpointId] = PortIndex()
-        """Ports claimed by endpoints that are being created (endpoints/publish.py)."""
+        """Host ports that endpoints will publish once their attach has finished (endpoints/publish.py)."""
         self.macs: dict[tuple[NetworkId, bytes], EndpointId] = {}
         """MACs requested for endpoints that are being created."""
         self.callers: dict[EndpointId, int] = {}
         """The pid of the process that will move each endpoint's device into its container, if known."""
         self.planning = trio.Lock()
-        """Held while a network is validated and committed, so that no two get the same name or prefix."""
+        """Held while a network is validated and committed, so that no two networks share a name or prefix."""
         self.services = trio.Lock()  # held while a service is created, updated or removed
-        self.bridging = trio.Lock()  # held while LAN bridges or their ports are changed
+        # Held while a LAN bridge is changed, or a NIC is added to or removed from one.
+        self.bridging = trio.Lock()
         self.lan = trio.Lock()
-        """Held while a parent interface is inspected and devices on it are created or deleted."""
+        """Held while a macvlan or ipvlan parent interface is inspected, or its devices are changed."""
         self.parents: Counter[str] = Counter()
-        """The number of endpoints being created on each parent interface."""
+        """The number of macvlan and ipvlan endpoints being created on each parent interface."""
         self.docker = trio.Lock()  # held while a Docker network is mapped to a meshd network
         self.reserved: dict[EndpointId, Reserved] = {}
         """Address reservations, by the id of the future endpoint."""
         self.left: set[EndpointId] = set()
-        """Endpoints whose device a runtime may have moved back to the host after stopping the container."""
+        """Endpoints whose container may have stopped, with the device moved back to the host's namespace."""
 
     @property
     def at_rest(self) -> bool:
@@ -127,7 +139,7 @@ class Locks:
 
     @contextmanager
     def closing(self, network: NetworkId, name: str) -> Iterator[None]:
-        """Reject new attaches to a network during the block. Raises InUse if an attach is in progress."""
+        """Reject new attaches to a network during the ``with`` block. Raises InUse if one is in progress."""
         if self.is_attaching(network):
             raise InUse(
                 f"an endpoint is currently being attached to network {name}",
@@ -142,7 +154,10 @@ class Locks:
 
     @contextmanager
     def fetching(self, network: NetworkId) -> Iterator[bool]:
-        """Claim the job of prefetching address blocks for a network. Yields False if another task has it."""
+        """Let only one task at a time prefetch address blocks for a network.
+
+        Yields True if the calling task may prefetch, and False if another task is already doing so.
+        """
         first = network not in self._fetching
         self._fetching.add(network)
         try:

@@ -9,7 +9,7 @@ NOTIFY_AGAIN_S = 0.5  # retry interval while the service manager's socket is ful
 
 
 def notify(*lines: str) -> bool:
-    """Send ``KEY=VALUE`` lines to the service manager without blocking. Return False if it is busy."""
+    """Send ``KEY=VALUE`` lines to systemd without blocking. Return False if its socket is full."""
     path = os.environ.get("NOTIFY_SOCKET", "")
     if not path:
         return True
@@ -26,6 +26,6 @@ def notify(*lines: str) -> bool:
 
 
 async def notify_surely(*lines: str) -> None:
-    """Send lines that the service manager is waiting for, retrying until its socket has room."""
+    """Send ``KEY=VALUE`` lines that systemd is waiting for, retrying until its socket has room."""
     while not notify(*lines):  # noqa: ASYNC110 - there is no event for the manager reading its socket
         await trio.sleep(NOTIFY_AGAIN_S)

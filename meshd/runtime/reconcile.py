@@ -48,7 +48,8 @@ REFUSED_AGAIN_S = 0.5
 # Up to this many changed FDB and neighbour entries are repaired individually. More trigger a full comparison.
 ROWS_PUT_BACK_MAX = 256
 DUMP_AGAIN_S = 1.0  # minimum interval between full comparisons when netlink events are being lost
-# How often to check whether this host is in sync yet, and so may delete kernel objects that have no record.
+# While kernel objects without a record await deletion: how often to check whether this host is in sync with
+# its peers, which is the condition for deleting them.
 DELETIONS_ASKED_S = 1.0
 
 T = TypeVar("T")
@@ -62,7 +63,8 @@ class _Coming(NamedTuple):
     endpoint: Endpoint
     attachment: Attachment
     spec: PeerSpec
-    # The kernel has accepted or rejected the endpoint once ``Reconciler._applied`` reaches this number.
+    # The sequence number of the change that programs this endpoint. The kernel has accepted or rejected the
+    # endpoint once the reconciler has applied that many changes.
     mark: int
 
 
@@ -100,7 +102,7 @@ class Reconciler:
         self._report = report
         self.tunnels = tunnels
         self._used = used
-        self._cost = 0.0  # CPU seconds of the last comparison
+        self._cost = 0.0  # CPU seconds that the last full comparison with the kernel took
         self._loop = loop or Loop()
         self._worker = Worker("meshd-kernel")
         self._cache = KernelCache()  # accessed only by the worker thread
@@ -118,31 +120,39 @@ class Reconciler:
         self._progress = trio.Event()
         self._ended = False
         self._wake = trio.Event()
-        self._compare_at = math.inf  # when the requested comparison is due, in monotonic seconds
+        # When the next requested comparison with the kernel is due, in monotonic seconds.
+        self._compare_at = math.inf
         self._refused_wait = REFUSED_AGAIN_S
         self._overran = False  # netlink events were lost since the last comparison
-        # Another program may have written FDB entries since the last comparison began.
+        # True if another program may have written FDB entries since the last comparison with the kernel
+        # began.
         self._others_rows = False
-        self._found_none = False  # the last comparison read the whole FDB and found no foreign entry
-        self._quiet_by = math.inf  # a burst of events cannot delay the comparison beyond this time
+        # True if the last comparison read the whole FDB and found no entry of another program.
+        self._found_none = False
+        # The latest time to which a burst of kernel events can postpone the next comparison.
+        self._quiet_by = math.inf
         self._started = self._compared = -math.inf  # when the last comparison began and ended
-        self._ask_at = -math.inf  # when to check again whether deletions are allowed
-        self.trouble: KernelError | None = None  # why the last dump failed, if it did
+        self._ask_at = -math.inf  # when to check again whether kernel objects without a record may be deleted
+        # The error of the last attempt to read the kernel's objects, or None.
+        self.trouble: KernelError | None = None
 
     def manage(self, ruleset: Ruleset) -> None:
         """Keep a feature's nftables tables in the kernel. Call this before ``start``."""
         self._rulesets.add(ruleset, self._namespace.tables_of(ruleset), self._mark)
 
     async def learned(self, ruleset: Ruleset, name: str) -> dict[Element, Usage]:
-        """Return the elements that nftables has added to the dynamic set ``name``. Raises KernelError."""
+        """Return the elements that packets have added to the dynamic nftables set ``name``.
+
+        Raises KernelError.
+        """
         return await self.in_kernel_thread(self._rulesets.tables(ruleset).counters, name)
 
     async def unlearn(self, ruleset: Ruleset, learned: Iterable[Element]) -> None:
-        """Delete elements that nftables itself has added to a ruleset's dynamic sets."""
+        """Delete elements that packets have added to a ruleset's dynamic nftables sets."""
         await self.in_kernel_thread(self._rulesets.tables(ruleset).unlearn, learned)
 
     async def remove_rulesets(self) -> None:
-        """Delete the features' tables for good, because this host has left. Raises KernelError."""
+        """Delete the features' nftables tables after this host has left the cluster. Raises KernelError."""
         for tables in self._rulesets.release():
             await self.in_kernel_thread(tables.remove)
 
@@ -168,7 +178,7 @@ class Reconciler:
             self._end()
 
     def _end(self) -> None:
-        """Wake the tasks that wait in ``settled``, because some of them cannot be cancelled."""
+        """Wake the tasks that wait for kernel changes (``settled``), because some cannot be cancelled."""
         self._ended = True
         self._progress.set()
 
@@ -200,9 +210,10 @@ class Reconciler:
         self._mark()
 
     async def settled(self) -> None:
-        """Wait until all changes so far have been applied or rejected (see ``failures``).
+        """Wait until the kernel has accepted or rejected all changes that have been scheduled so far.
 
-        Also returns when ``run`` ends. The remaining changes are then applied at the next start.
+        Also returns when the reconciler stops. The remaining changes are then applied at the daemon's next
+        start.
         """
         target = self._marked
         while self._applied < target and not self._ended:
@@ -244,10 +255,11 @@ class Reconciler:
     ) -> AsyncIterator[None]:
         """Program a local endpoint into the kernel before its record is written.
 
-        An endpoint that the kernel rejects (see ``failures``) thus never gets a record. The caller commits
-        the record inside the ``with`` block. If it does not, the kernel changes are rolled back on exit.
+        So an endpoint that the kernel rejects never gets a record. The caller checks ``failures`` and commits
+        the record inside the ``with`` block. If no record is committed, the kernel changes are rolled back on
+        exit.
 
-        The features' rulesets are written first. Raises KernelError if that fails.
+        The features' nftables rulesets are written first. Raises KernelError if they cannot be written.
         """
         with ExitStack() as hooks:
             if changed := self._rulesets.attach(hooks, id_, endpoint, attachment):
@@ -273,7 +285,7 @@ class Reconciler:
         return view.endpoints.get(id_) == coming.endpoint and view.attachments.get(id_) == coming.attachment
 
     def _stands(self, id_: EndpointId) -> bool:
-        """Return whether the attach (``coming``) has already programmed this endpoint to match its record."""
+        """Return whether an attach in progress has already programmed this endpoint to match its record."""
         coming = self._coming.get(id_)
         if coming is None or self._applied < coming.mark:
             return False
@@ -301,9 +313,9 @@ class Reconciler:
         return await self._worker.run(function, *args)
 
     def vanished(self, now: float) -> list[EndpointId]:
-        """Return local endpoints whose link has been missing for VANISHED_GRACE_S at the trio time ``now``.
+        """Return local endpoints whose device has been missing for VANISHED_GRACE_S at the trio time ``now``.
 
-        Links that were deleted together with their parent interface (``orphans``) do not count.
+        Devices that were deleted together with their parent interface do not count.
         """
         gone = [id_ for id_, since in self._vanished.items() if now - since >= VANISHED_GRACE_S]
         return [id_ for id_ in gone if id_ not in self._orphans]
@@ -313,18 +325,18 @@ class Reconciler:
         return self._orphans
 
     def failures(self) -> dict[Op, KernelError]:
-        """Return the ops that the kernel has rejected. The next full comparison retries them."""
+        """Return the operations that the kernel has rejected. The next full comparison retries them."""
         return self._failed
 
     def counts(self) -> dict[str, int]:
-        """Return how many objects are ``missing`` and ``stale``, as far as known without a dump."""
+        """Count the kernel objects known to be ``missing`` or ``stale`` (unwanted), without a new dump."""
         return self._counts
 
     def _tunnel(self) -> Tunnel | None:
         return self.tunnels.wanted({each.endpoint.network for each in self._coming.values()})
 
     async def _listen(self) -> None:
-        """Repair a changed FDB or neighbour entry at once, and schedule a comparison for other events."""
+        """For each kernel event, repair the changed FDB or neighbour entry or schedule a full comparison."""
         async for event in self._events:
             now = trio.current_time()
             self._others_rows |= isinstance(event, Overrun) or (event.what == "fdb" and not event.mine)
@@ -337,7 +349,8 @@ class Reconciler:
             if others:
                 self._report(reports.DevicesChanged())
             if self._overran or not (_concerns_us(event) or (others and self._matters(event))):
-                continue  # the event is irrelevant, or lost events have already scheduled a comparison
+                # The event is irrelevant, or a full comparison is already scheduled because events were lost.
+                continue
             if event.row and event.told and len(self._touched) < ROWS_PUT_BACK_MAX:
                 self._touched[event.row] = event.told
                 self._wake.set()
@@ -348,11 +361,11 @@ class Reconciler:
             self._ask_compare(min(now + EVENT_SETTLE_S, self._quiet_by))
 
     def _matters(self, event: KernelEvent) -> bool:
-        """Return whether the event concerns one of our LAN bridges or the parent of one of our devices.
+        """Return whether a kernel event concerns a LAN bridge, or the parent interface of an endpoint.
 
-        The kernel deletes our devices with their parent interface, and we recreate them when it returns.
-        Removing a parent's address matters too: with its last IPv4 address, the kernel deletes the parent's
-        IPv4 routes without sending an event.
+        The kernel deletes macvlan and ipvlan devices with their parent interface, and meshd recreates them
+        when the parent returns. The removal of a parent's address matters too: when the last IPv4 address is
+        removed, the kernel deletes the parent's IPv4 routes without sending an event.
         """
         view = self._view()
         if event.what == "link" and any(event.name == bridge.name for bridge in view.bridges.values()):
@@ -361,16 +374,17 @@ class Reconciler:
         return affects and any(event.name == each.parent for each in view.attachments.values())
 
     def _ask_compare(self, when: float) -> None:
-        """Schedule a full comparison, leaving a pause after the previous one.
+        """Schedule a full comparison with the kernel for the time ``when``, or later if one ran recently.
 
-        The pause limits CPU use: with 100,000 entries, a comparison takes half a second of a core.
+        The pause between comparisons limits CPU use: with 100,000 FDB entries, one takes half a second of a
+        core.
         """
         rested = self._compared + COMPARE_REST * self._cost
         self._compare_at = min(self._compare_at, max(when, rested))
         self._wake.set()
 
     async def _step(self) -> None:
-        """Apply pending changes, then run a comparison if one is due, or else sleep until there is work."""
+        """Apply pending changes to the kernel. Then run a full comparison if one is due, or wait for work."""
         self._wake = trio.Event()
         if self._applied < self._marked:
             await self._apply_changes()
@@ -500,9 +514,10 @@ class Reconciler:
             self._cost = self._used() - begun
 
     def _try_refused_again(self) -> None:
-        """Schedule a comparison to retry ops that the kernel rejected, with exponential backoff.
+        """Schedule a comparison to retry operations that the kernel rejected, with exponential backoff.
 
-        An op rejected while a device was being created or deleted usually succeeds a moment later.
+        An operation that was rejected while a device was being created or deleted usually succeeds a moment
+        later.
         """
         if not self._failed and self.tunnels.trouble is None and not self._rulesets.failed():
             self._refused_wait = REFUSED_AGAIN_S
@@ -519,7 +534,7 @@ class Reconciler:
         look: bool = False,
         peers: Mapping[str, PeerSpec] | None = None,
     ) -> Sequence[Named]:
-        """Set up the tunnel, apply the ops, then remove the tunnel if it is no longer needed.
+        """Set up the WireGuard tunnel, apply the kernel operations, then remove the tunnel if it is unneeded.
 
         Returns the tunnel objects that were repaired after another program changed them. Runs in the kernel
         thread.
@@ -531,20 +546,24 @@ class Reconciler:
         return mended
 
     def _carry_out(self, ops: Sequence[Op], peers: Mapping[str, PeerSpec] | None = None) -> None:
-        """Apply ops and record the outcome in the kernel cache. Runs in the kernel thread."""
+        """Apply kernel operations and record the outcome in the kernel cache. Runs in the kernel thread."""
         if not ops:
             return
         try:
             refused = self._namespace.apply(ops, peers or {})
         except KernelError as error:
-            # Count all ops as failed. The next comparison finds out which of them succeeded.
+            # Count all operations as failed. The next comparison with the kernel finds out which of them
+            # succeeded.
             refused = [(op, error) for op in singly(ops)]
         self._cache.done(ops, refused)
 
     def _done_to_accepts(self, ops: Sequence[Op]) -> list[AcceptsOp]:
-        """Return the ops that successfully changed another firewall's chains. Runs in the kernel thread."""
+        """Return the operations that succeeded in adding or removing accept rules in another firewall.
+
+        Runs in the kernel thread.
+        """
         kinds = PutForwardAccepts, DelForwardAccepts
-        # Compare types directly, because isinstance is too slow for 300,000 ops.
+        # Compare types directly, because isinstance is too slow for 300,000 operations.
         done = [op for op in ops if type(op) in kinds and op not in self._cache.failed]
         return cast("list[AcceptsOp]", done)
 
@@ -553,9 +572,9 @@ class Reconciler:
     ) -> dict[str, list[Finding]]:
         """Compare the kernel with the desired state. Runs in the kernel thread.
 
-        A large VXLAN device is normally queried for each expected MAC, which takes less than half as long as
-        dumping its FDB. But that cannot find extra entries. So the whole FDB is dumped if another program may
-        have added some (``others_rows``), or if the queries find a difference.
+        A VXLAN device with a large FDB is normally queried for each expected MAC, which takes less than half
+        as long as dumping the FDB. But such queries cannot find extra FDB entries. So the whole FDB is dumped
+        if another program may have added entries (``others_rows``), or if the queries find a difference.
         """
         by_mac = set() if others_rows else self._cache.large_vxlans()
         found = self._findings(view, by_mac)
@@ -566,14 +585,14 @@ class Reconciler:
         return found
 
     def _findings(self, view: View, by_mac: Set[str]) -> dict[str, list[Finding]]:
-        """Compute the desired state while another thread reads the FDB, then compare it with the kernel."""
+        """Compare the kernel with the desired state, which is computed while another thread reads the FDB."""
         self._namespace.read_ahead(by_mac)
         parts = desired_parts(view)
         dump = self._namespace.dump(view.cluster, expected=[part.kernel for part in parts.values()])
         return self._cache.inspect(view, parts, dump)
 
     def _publish(self) -> None:
-        """Copy the cache's results for the event loop's thread to read. Runs in the kernel thread."""
+        """Copy the kernel cache's results for the event loop's thread to read. Runs in the kernel thread."""
         self._failed = dict(self._cache.failed)
         self._vanished = dict(self._cache.vanished)
         self._orphans = dict(self._cache.orphans)

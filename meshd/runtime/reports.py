@@ -28,7 +28,7 @@ class ExtrasRepaired(NamedTuple):
 
 
 class KernelFight(NamedTuple):
-    """``objects`` now lists the kernel objects that another program keeps changing. It may be empty."""
+    """The kernel objects that another program keeps changing are now ``objects``, which may be empty."""
 
     objects: Set[Named]
 
@@ -38,12 +38,15 @@ class DevicesChanged(NamedTuple):
 
 
 class DevicesCutOff(NamedTuple):
-    """Containers' devices were deleted because they had no record."""
+    """The reconciler has deleted these containers' devices, because no endpoint record matched them."""
 
     devices: Sequence[str]
 
 
 class ForwardAcceptsChanged(NamedTuple):
-    """meshd has added or removed its accept rules in another firewall's chain. Repairs do not count."""
+    """meshd has added or removed its accept rules in another firewall's forward chain.
+
+    This event is not sent when meshd only restores rules that another program had deleted.
+    """
 
     ops: Sequence[PutForwardAccepts | DelForwardAccepts]

@@ -12,7 +12,11 @@ from meshd.plan.rulesets import Changes, Ruleset
 
 
 class Rulesets:
-    """All rulesets of a daemon. A failure of one is stored in its ``error`` and does not stop the others."""
+    """The nftables rulesets of all features.
+
+    If a ruleset cannot be written, the error is stored in its ``error`` attribute, and the other rulesets are
+    still written.
+    """
 
     def __init__(self) -> None:
         self._tables: dict[Ruleset, RulesetTables] = {}
@@ -32,7 +36,7 @@ class Rulesets:
             changed()
 
     def tables(self, ruleset: Ruleset) -> RulesetTables:
-        """Return the object that reads and writes a ruleset's tables. Use it in the kernel thread."""
+        """Return the object that reads and writes a ruleset's nftables tables, for the kernel thread."""
         return self._tables[ruleset]
 
     def failed(self) -> int:
@@ -40,16 +44,16 @@ class Rulesets:
         return sum(ruleset.error is not None for ruleset in self._tables)
 
     def inherit(self) -> bool:
-        """Return whether nftables sets still hold unreviewed elements from before the daemon's restart.
+        """Return whether nftables sets hold elements from before the daemon's restart that await review.
 
-        The unwanted elements are deleted once this host is in sync.
+        Once this host is in sync with its peers, the elements that no feature wants are deleted.
         """
         return any(tables.inherited for tables in self._tables.values())
 
     def offer_inherited(self) -> None:
         """Ask each ruleset which of the set elements from before the daemon's restart it wants to keep.
 
-        Call this on the event loop, between two writes.
+        Call this on the event loop, while the kernel thread is not writing rulesets.
         """
         for ruleset, tables in self._tables.items():
             if tables.inherited:
@@ -60,7 +64,7 @@ class Rulesets:
     ) -> list[Ruleset]:
         """Tell each ruleset about an endpoint that is being attached. Return the rulesets that changed.
 
-        Their ``on_attach`` context managers stay open until ``stack`` is closed.
+        The rulesets' ``on_attach`` context managers stay open until ``stack`` is closed.
         """
         revisions = {ruleset: ruleset.revision for ruleset in self._tables}
         for ruleset in self._tables:
@@ -69,12 +73,12 @@ class Rulesets:
         return [ruleset for ruleset, revision in revisions.items() if ruleset.revision != revision]
 
     def take_changes(self) -> list[tuple[Ruleset, Changes]]:
-        """Return the changes since the last call, for ``write``. Call this on the event loop."""
+        """Return the rulesets' changes since the last call, to pass to ``write``. Call on the event loop."""
         changed, self._changed = self._changed, {}
         return [(ruleset, ruleset.take_changes()) for ruleset in changed]
 
     def active(self) -> list[Ruleset]:
-        """Return the rulesets to repair and compare. Call this on the event loop."""
+        """Return the rulesets that are in use, and so need checking and repair. Call on the event loop."""
         return [ruleset for ruleset in self._tables if ruleset.active and not self._released]
 
     def write(self, changes: Iterable[tuple[Ruleset, Changes]]) -> None:
@@ -98,7 +102,7 @@ class Rulesets:
         return repaired
 
     def add_findings(self, rulesets: Iterable[Ruleset], found: dict[str, list[Finding]]) -> None:
-        """Add the rulesets' missing and stale objects to ``found``.
+        """Add the rulesets' missing and stale (unwanted) nftables objects to ``found``.
 
         Runs in the kernel thread. Raises KernelError.
         """
@@ -108,7 +112,7 @@ class Rulesets:
             found["stale"] += stale
 
     def release(self) -> list[RulesetTables]:
-        """Stop managing all rulesets, and return their tables."""
+        """Stop managing all rulesets, and return their nftables tables so that the caller can delete them."""
         self._released, self._changed = True, {}
         for ruleset in self._tables:
             ruleset.on_change = lambda: None

@@ -20,7 +20,8 @@ class SingleFlight(Generic[T]):
     def __init__(self, work: Callable[[], Awaitable[T]]) -> None:
         self._work = work
         self._turn = trio.Lock()
-        self._next: list[T] | None = None  # will hold the result for the callers now waiting
+        # A list that will receive the result of the next run, for the callers that wait for it.
+        self._next: list[T] | None = None
 
     async def get(self) -> T:
         """Return the result of a run that started after this call, or raise its exception."""
@@ -40,7 +41,7 @@ class SingleFlightByKey(Generic[K, T]):
 
     def __init__(self, work: Callable[[K], Awaitable[T]]) -> None:
         self._work = work
-        # An entry exists only while a caller waits for its result.
+        # The computation for each key. It stays in this dictionary only while a caller waits for its result.
         self._asked: WeakValueDictionary[K, SingleFlight[T]] = WeakValueDictionary()
 
     async def get(self, question: K) -> T:

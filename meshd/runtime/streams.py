@@ -32,13 +32,15 @@ STREAM_CONNECT_S = 3.0  # timeout for connecting, for the handshake, and for a w
 REPLIES_MAX = 1000  # the most Reply messages accepted for one query, 60 MB in total
 # A sync yields to the event loop after this many records. Processing them, with all effects, takes 3 ms.
 ITEMS_AT_ONCE = 64
-# Limit on concurrent outgoing streams. Beyond it a sync or fetch fails, and anti-entropy retries later.
+# The limit on concurrent outgoing TCP streams. Further syncs and fetches fail, and anti-entropy retries
+# later.
 STREAMS_OUTBOUND = 64
-# Limit on concurrent incoming streams. Beyond it the peer is refused, and anti-entropy retries later.
+# The limit on concurrent incoming TCP streams. Further connections are refused, and anti-entropy retries
+# later.
 STREAMS_INBOUND = 64
 
 Answerer = Callable[[str, bytes], Awaitable[Sequence[Reply]]]
-"""Answers a Query, given its name and body. Must not fail."""
+"""A function that answers another host's query, given the query's name and body. It must not raise."""
 
 ChannelMaker = Callable[[HostId | None], Channel]
 """Creates a stream's encrypted channel, given the peer's id, or None for an incoming connection."""
@@ -88,7 +90,7 @@ class Streams:
 
     @contextmanager
     def _droppable(self) -> Iterator[None]:
-        """Allow ``drop`` to cancel the block, which then raises WireError."""
+        """Run the ``with`` block so that ``drop``, which aborts all streams, makes it raise WireError."""
         with trio.CancelScope() as scope:
             self._under_way.add(scope)
             try:
@@ -122,7 +124,8 @@ class Streams:
                 case Want():
                     for page in pages(repair.wanted(self._node.store, message)):
                         await conversation.send([page])
-                    continue  # the peer may send further Want messages, and ends with Done
+                    # Keep the stream open, because the peer may request more records before it sends Done.
+                    continue
                 case StreamPing():
                     await conversation.send([StreamPong(message.nonce, conversation.source)])
                 case Query():
@@ -171,14 +174,15 @@ class Streams:
 
     # --- outgoing streams -----------------------------------------------------------------------------------
     async def sync(self, peer: HostId, address: Address) -> None:
-        """Run a full sync with ``peer`` and report the outcome to the node."""
+        """Exchange all differing records with ``peer`` over TCP, and tell the gossip core the outcome."""
         ok = False
         try:
             if self._answered[peer] > 0:
-                return  # the peer is already syncing with this host, which updates both
+                return  # the peer has already opened a sync with this host, and one sync updates both hosts
             async with self._open(peer, address) as conversation:
-                # Register the sync only after connecting. While it is registered, this host may reject the
-                # peer's sync as a duplicate, and that must not happen if only the peer is able to connect.
+                # Register this sync only after the connection is up. While it is registered, this host may
+                # reject a sync from the peer as a duplicate. So registering earlier would block both syncs
+                # if only the peer is able to connect.
                 self._opened.add(peer)
                 session = self._node.sync_session(conversation.peer, self._gossip.now)
                 await conversation.send(session.open())
@@ -194,7 +198,7 @@ class Streams:
             self._gossip.pump()
 
     async def fetch(self, peer: HostId, address: Address, keys: Sequence[Key]) -> None:
-        """Fetch items that are too large for a datagram."""
+        """Fetch records that are too large for a datagram from ``peer``, over TCP."""
         try:
             async with self._open(peer, address) as conversation:
                 await conversation.send([*wants(keys), Done()])
@@ -263,7 +267,7 @@ class Conversation:
     def __init__(self, stream: trio.SocketStream, channel: Channel) -> None:
         self._stream = stream
         self._channel = channel
-        self._blobs: deque[bytes] = deque()  # decrypted, but not decoded yet
+        self._blobs: deque[bytes] = deque()  # received messages that are decrypted but not decoded yet
         self._messages: deque[Message] = deque()
 
     @property
@@ -279,7 +283,7 @@ class Conversation:
         return ip_address(self._stream.socket.getpeername()[0]).packed
 
     async def send(self, messages: Sequence[Message]) -> None:
-        """Encrypt and send each message separately. Call ``establish`` first."""
+        """Encrypt and send each message separately. The handshake (``establish``) must be complete."""
         for message in messages:
             self._channel.send(join([encode_message(message)]))
             await self._flush()
@@ -300,7 +304,9 @@ class Conversation:
             elif self._channel.closed_cleanly:
                 raise StopAsyncIteration
             else:
-                with trio.fail_after(SYNC_TIMEOUT_S):  # per message, so that a trickle of bytes times out
+                # The timeout covers a whole message, so that a peer cannot hold the stream open with a
+                # trickle of bytes.
+                with trio.fail_after(SYNC_TIMEOUT_S):
                     while not (self._blobs or self._channel.closed_cleanly):
                         await self._read()
         return self._messages.popleft()
@@ -330,7 +336,10 @@ class Conversation:
 
 
 def _parts(message: Message) -> Iterator[Message]:
-    """Split a message of records into messages of at most ITEMS_AT_ONCE. Yield other messages unchanged."""
+    """Split a message that carries records into messages of at most ITEMS_AT_ONCE records each.
+
+    Any other message is yielded unchanged.
+    """
     if not isinstance(message, News):
         yield message
         return

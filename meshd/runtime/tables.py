@@ -41,7 +41,7 @@ SHORT_ID = 8  # hex digits of an id shown in listings
 
 
 class Tables(ABC):
-    """The read-only half of a Cluster: its records, indexed."""
+    """The read-only half of a Cluster: the records, and the lookup tables that are derived from them."""
 
     def __init__(self, me: HostId, store: Store, own_vtep: bytes) -> None:
         self.me = me
@@ -57,7 +57,8 @@ class Tables(ABC):
         self.hosts: dict[HostId, HostFacts] = {}  # all hosts, except forgotten and unadmitted ones
         self.forgotten: dict[HostId, Forgotten] = {}
         self._own_vtep = own_vtep
-        # For each host name, the host that commands select by it (several may share it). None if outdated.
+        # A cache that maps each host name to the host that commands select by that name, since several hosts
+        # may share a name. The whole cache is None when it must be rebuilt.
         self._bearers: dict[str, HostId | None] | None = None
 
     @property
@@ -67,7 +68,7 @@ class Tables(ABC):
 
     @abstractmethod
     def reprogram(self, network: NetworkId | None, endpoint: EndpointId | None = None) -> None:
-        """Update the kernel for a network (None: all networks), or for one of its endpoints or services."""
+        """Update the kernel for one endpoint or service, for one network, or (with None) for all networks."""
 
     @abstractmethod
     def _report(self, event: object) -> None:
@@ -90,7 +91,7 @@ class Tables(ABC):
         return name if self._bearers.get(name, host) == host else text_id(host)[:SHORT_ID]
 
     def bare_name(self, host: HostId) -> str:
-        """Return the host's own name, which need not be unique."""
+        """Return the name that ``host`` has given itself, which other hosts may share."""
         facts = self.hosts.get(host)
         if facts is not None:
             return facts.name
@@ -106,7 +107,8 @@ class Tables(ABC):
     def own_vtep(self, packed: bytes) -> None:
         """Set the local address from which this host sends VXLAN packets.
 
-        Behind NAT, it differs from the address in this host's record, which is the one that peers send to.
+        Behind NAT, this address differs from the one in this host's record, to which peers send their
+        packets.
         """
         if packed == self._own_vtep:
             return
@@ -116,7 +118,7 @@ class Tables(ABC):
             self.reprogram(None)
 
     def derive(self, change: Change, now: float) -> None:
-        """Update the tables for one change to the store."""
+        """Update the lookup tables after one record in the store has changed."""
         kind, item_id = change.key
         item, body = change.item, change.body
         if item is not None:
@@ -124,7 +126,8 @@ class Tables(ABC):
         elif kind in (Kind.ENDPOINT, Kind.LOCAL_ENDPOINT):
             self.usage.forget(item_id, now)
         match kind:
-            case Kind.ENDPOINT | Kind.LOCAL_ENDPOINT:  # tested first for speed: there may be 100,000
+            # Endpoints are matched first for speed, because there may be 100,000 of them.
+            case Kind.ENDPOINT | Kind.LOCAL_ENDPOINT:
                 self._derive_endpoint(item_id, body if isinstance(body, Endpoint) else None)
             case Kind.GRANT if item is not None:
                 self.grants.add(item)
@@ -156,9 +159,9 @@ class Tables(ABC):
                 self.reprogram(item_id)
 
     def follow_host(self, host: HostId, item: Item | None = None) -> None:
-        """Update ``hosts`` from a host's record, leaving out hosts that are forgotten or not admitted.
+        """Update a host in the lookup table ``hosts``, or remove it if it is forgotten or not admitted.
 
-        ``item`` defaults to the record in the store.
+        ``item`` is the host's HOST record, and defaults to the one in the store.
         """
         item = item or self.store.get(Kind.HOST, host)
         out = host != self.me and (host in self.forgotten or host in self.store.shut_out)
@@ -203,7 +206,7 @@ class Tables(ABC):
         """Recompute a network's subnets after a change to a grant that adds subnets to it."""
         item = self.store.get(Kind.NETWORK, network_id)
         if item is None or not isinstance(item.body, Network) or network_id not in self.networks:
-            return  # the network is not in the tables yet; ``derive`` will add it with its subnets
+            return  # the network's record has not been processed yet; its subnets are computed when it is
         network = self._known(network_id, item.body)
         if network is not None and network != self.networks.get(network_id):
             self.networks[network_id] = self.claims[network_id] = network

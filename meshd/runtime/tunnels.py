@@ -17,10 +17,10 @@ from meshd.plan.tunnel import Tunnel
 
 
 class Tunnels:
-    """Creates, repairs and removes the tunnel. Call its methods in the kernel thread.
+    """Creates, repairs and removes the WireGuard tunnel. Call its methods in the kernel thread.
 
-    Call ``wanted`` on the event loop instead. Given the networks on which an attach is in progress, it
-    returns the tunnel's desired state.
+    The exception is ``wanted``, which must be called on the event loop. It takes the networks on which an
+    attach is in progress, and returns the tunnel's desired state.
     """
 
     def __init__(
@@ -33,7 +33,8 @@ class Tunnels:
         self.wanted = wanted
         self.trouble: KernelError | None = None  # the last error from the kernel
         self.by: Kind = ""  # the WireGuard implementation in use
-        # If this host is behind NAT: the WireGuard keys of peers that have not answered it for some minutes.
+        # If this host is behind NAT, the WireGuard public keys of the peers that have not answered for some
+        # minutes.
         self.unanswered: frozenset[bytes] = frozenset()
         self.barrier_fault = ""
         """Why the routes that confine encrypted traffic to the tunnel do not work, or "" if they do."""
@@ -42,7 +43,9 @@ class Tunnels:
         self._name, self._address = names.tunnel(me), tunnel.address(cluster, me)
         self._sink = names.sink(me)
         self._told: Tunnel | None = None
-        self._left = True  # whether a tunnel may exist; an earlier daemon may have left one
+        # Whether a tunnel may exist in the kernel; true at first, because the daemon's previous run may have
+        # left one.
+        self._left = True
 
     def ensure(self, want: Tunnel | None, *, deletions: bool, look: bool = False) -> Sequence[Named]:
         """Create or update the tunnel to match ``want``. Return the objects that another program had changed.
@@ -73,7 +76,7 @@ class Tunnels:
         return [(each.object, each.what) for each in tunnel.findings(want, seen)]
 
     def _bar(self, want: Tunnel) -> None:
-        """After the tunnel has failed, install the routes that keep its traffic from leaving unencrypted."""
+        """After the tunnel's setup has failed, add routes that keep its traffic from leaving unencrypted."""
         try:
             self._kernel.bar(want)
             self.barrier_fault = self._kernel.detour(want)

@@ -10,7 +10,7 @@ _PHASE: trio.lowlevel.RunVar[float] = trio.lowlevel.RunVar("phase", 0.0)
 
 
 def follow_probes(starts: float) -> None:
-    """Set the time of the next gossip probe, with which ``after`` aligns deadlines. Ignores infinity."""
+    """Set the time of the next gossip probe, to which periodic work is aligned. Infinity is ignored."""
     if math.isfinite(starts):
         _PHASE.set(starts % PROBE_PERIOD_S)
 

@@ -14,10 +14,11 @@ from meshd.errors import ConfigError
 
 log = structlog.get_logger()
 
-# The interval between notifications, as a fraction of the watchdog period. sd_watchdog_enabled(3) says 1/2.
+# The interval between notifications to systemd, as a fraction of the watchdog period. sd_watchdog_enabled(3)
+# recommends 1/2.
 WATCHDOG_FEED_SHARE = 1 / 4
 WATCHDOG_ROUND_SHARE = 1 / 8  # how often an idle loop reports progress, as a fraction of the watchdog period
-WATCHDOG_PATIENCE = {  # watchdog periods without a report after which a loop counts as stalled
+WATCHDOG_PATIENCE = {  # for each loop: after how many watchdog periods without progress it counts as stalled
     "gossip": 0.5,
     "api": 0.5,
     "cni": 0.5,
@@ -29,14 +30,17 @@ WATCHDOG_PATIENCE = {  # watchdog periods without a report after which a loop co
 
 
 class Loop:
-    """The heartbeat of one loop, which must report within ``every_s`` seconds (inf if unwatched)."""
+    """The heartbeat of one of the daemon's loops.
+
+    The loop must call ``goes_round`` at least once in ``every_s`` seconds, which is inf without a watchdog.
+    """
 
     def __init__(self, every_s: float = math.inf) -> None:
         self.every_s = every_s
         self.last = 0.0  # when the loop last reported, on trio's clock
 
     def goes_round(self) -> None:
-        """Report one iteration."""
+        """Tell the watchdog that the loop has made progress."""
         self.last = trio.current_time()
 
 
@@ -65,7 +69,7 @@ class Watchdog:
         return self._loops.setdefault(name, Loop(self.period_s * WATCHDOG_ROUND_SHARE))
 
     def stalled(self, now: float) -> list[str]:
-        """Return the loops that have not reported within their WATCHDOG_PATIENCE."""
+        """Return the names of the loops that have reported no progress for longer than allowed."""
         return [
             name
             for name, loop in self._loops.items()
@@ -77,7 +81,7 @@ class Watchdog:
         if math.isinf(self.period_s):
             return
         for loop in self._loops.values():
-            loop.goes_round()  # count each loop's silence from now
+            loop.goes_round()  # start every loop's timeout now
         while True:
             stalled = self.stalled(trio.current_time())
             if not stalled:

@@ -18,7 +18,7 @@ Args = TypeVarTuple("Args")
 
 
 class Worker:
-    """A thread called ``name``, which starts with the first job and exits when this object is collected."""
+    """A worker thread called ``name``. It starts with the first job, and exits when this object is freed."""
 
     def __init__(self, name: str) -> None:
         self._name = name
@@ -52,7 +52,7 @@ class _Job(Generic[T]):
         self._raised: BaseException | None = None
 
     def do(self) -> None:
-        """Run the call, then wake the task if the event loop is still running. Called in the thread."""
+        """Run the job in the worker thread, then wake the waiting task if the event loop still runs."""
         try:
             self._returned.append(self._call())
         except BaseException as error:
