@@ -48,9 +48,10 @@ def dump(
 ) -> Dump:
     """Read all of meshd's objects from the kernel. Raises KernelError.
 
-    ``mark`` identifies this cluster in device aliases. ``text`` is the desired nftables ruleset, by which a
-    restarted daemon recognises its own tables (nft.py). ``fdb`` yields the buffers of the FDB dump while
-    another thread is still receiving them (prefetch.py). For ``expected``, see Namespace.dump.
+    ``mark`` is the string that identifies this cluster in device aliases. ``text`` is the desired nftables
+    ruleset, by which a restarted daemon recognises its own tables (nft.py). ``fdb`` yields the buffers of the
+    FDB dump while another thread is still receiving them (prefetch.py). An FDB or neighbour entry that
+    matches ``expected`` is removed from ``expected`` and omitted from the result.
     """
     found = Dump(ours=Kernel())
     ours = _links(link, mark, container_devices, found)
@@ -69,7 +70,10 @@ def dump(
 
 
 def links(link: netlink.Netlink, mark: str, container_devices: ContainerDevices) -> dict[str, Link]:
-    """Read only our devices, without their addresses, routes and entries. Raises KernelError."""
+    """Read only our devices, without their addresses, routes, FDB or neighbour entries.
+
+    Raises KernelError.
+    """
     found = Dump(ours=Kernel())
     _links(link, mark, container_devices, found)
     return found.ours.links
@@ -82,7 +86,10 @@ def _foreign(found: Dump, kind: str, what: str, why: str = "was not created by m
 def _links(
     link: netlink.Netlink, mark: str, container_devices: ContainerDevices, found: Dump
 ) -> dict[int, LinkInfo]:
-    """Add our devices to ``found``, report foreign ones, and return ours by ifindex."""
+    """Add our devices to ``found``, and also return them by ifindex.
+
+    A device that has a meshd name or alias but is not this cluster's is added to ``found.foreign``.
+    """
     everything = linkdump.read(link)
     by_index = found.devices = {seen.ifindex: seen.name for seen in everything}
     ours: dict[int, LinkInfo] = {}
@@ -92,13 +99,13 @@ def _links(
         value = linkdump.to_container_device(seen, mark) or linkdump.to_link(
             seen, by_index.get(seen.master), by_index.get(seen.peer)
         )
-        # If a macvlan or ipvlan device is not in its container yet, list it under the name that it has now.
-        # Deleting it needs that name.
+        # If a macvlan or ipvlan device is not in its container yet, list the device under its current name,
+        # because a deletion must use that name.
         if value is not None and value.name != seen.name:
             value = msgspec.structs.replace(value, name=seen.name)
         if seen.kind == "vlan":
-            # The reconciler leaves VLAN devices alone. An attach creates one, and endpoints/lan.py deletes it
-            # when nothing uses it any more.
+            # The reconciler leaves VLAN devices alone. An attach creates a VLAN device, and endpoints/lan.py
+            # deletes the device when nothing uses it any more.
             ours[seen.ifindex] = seen
         elif value is not None:
             ours[seen.ifindex] = seen
@@ -107,13 +114,14 @@ def _links(
         if seen.ifindex in ours or not (names.is_ours(seen.name) or linkdump.marked(seen)):
             continue
         if seen.peer in ours and not seen.elsewhere and not seen.alias:
-            continue  # the peer of one of our veths, about to be moved into a namespace
+            continue  # the container end of one of our veth pairs, not yet moved into its namespace
         if seen.name.startswith(_OF_TUNNEL) and names.alias_network(seen.alias, mark) is not None:
             continue  # managed by kernel/wireguard
         unmarked = "is named like a meshd device but lacks meshd's mark"
         why = f"carries the mark {seen.alias}" if linkdump.marked(seen) else unmarked
         _foreign(found, "link", seen.name, why)
-    # Look into containers last, so that a device that is being moved into one is seen at least once.
+    # Search the containers last. A device that moves from the host into a container during this dump is then
+    # seen in at least one of the two places.
     for seen in container_devices.look():
         if value := linkdump.to_container_device(seen, mark):
             found.ours.links[value.name] = value
@@ -137,8 +145,8 @@ def _addresses(link: netlink.Netlink, devices: Mapping[int, LinkInfo], found: Du
 def _routes(link: netlink.Netlink, devices: Mapping[int, LinkInfo], found: Dump) -> None:
     """Read our routes from the host to containers, including those for the name server's replies.
 
-    A routing table is dumped only if we have a device that could have routes in it, because a routing daemon
-    may have filled the table with a million routes.
+    A routing daemon may have filled a routing table with a million routes. So a table is dumped only if one
+    of our devices could have routes in that table.
     """
     own = (names.SHIM, names.HOST)
     shims = {index: seen.name for index, seen in devices.items() if seen.name.startswith(own)}
@@ -172,14 +180,15 @@ def _gateway_routes(link: netlink.Netlink, metric: int, found: Dump) -> None:
 def _fdb(
     chunks: Iterable[bytes], devices: Mapping[int, LinkInfo], expected_on: Mapping[str, Kernel], found: Dump
 ) -> None:
-    """Add the dumped FDB entries to ``found``, as ours or as foreign according to their flags (rows.py)."""
+    """Add the dumped FDB entries to ``found``. Their flags tell ours from other programs' (rows.py)."""
     fdb = found.ours.fdb
     own_macs = {device.mac for device in devices.values()}
     on = {index: (device.name, device.kind) for index, device in devices.items()}
     for key, target, row in fdbdump.read(chunks, on):
         if target is not None and key not in fdb:
-            # A flood entry (``key.to`` is set) can be listed twice. It always goes into ``fdb``, even if it
-            # is expected, so that the duplicate is noticed.
+            # The kernel can list a flood entry twice (an entry that copies broadcasts to the host
+            # ``key.to``). To notice such a duplicate, keep every flood entry in ``fdb``, even an expected
+            # one.
             expected = None if key.to else expected_on.get(key.dev)
             if expected is None or not _cross_off(expected.fdb, key, target):
                 fdb[key] = target

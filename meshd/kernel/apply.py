@@ -1,4 +1,4 @@
-"""Applies ops to the kernel in order, and decides how they are batched and what counts as success.
+"""Applies ops (planned changes to kernel objects) in order, and decides how to batch them.
 
 Consecutive ops on FDB entries, neighbour entries, addresses and routes are sent in batches. Deleting an
 object that no longer exists is a success. A failed op does not stop the others.
@@ -51,7 +51,8 @@ RUN_ROWS = 200
 Each FDB entry of a VXLAN device needs per-CPU memory. The kernel keeps enough ready for a few hundred entries
 and refills it between sends. With 1,000 in one send, each entry takes four times as long.
 """
-# Entries per system call in a bulk write. Even if all fail, the errors (1 KiB each) fit the socket's buffer.
+# The number of FDB or neighbour entries per system call in a bulk write. Even if the kernel refuses all of
+# them, the error replies (1 KiB each) fit into the socket's receive buffer.
 PACKED_ROWS = 10 * RUN_ROWS
 # If a bulk write has at least this many FDB entries for one device, a socket filter drops the kernel's events
 # for them. Reading each event would cost the event loop 5 us.
@@ -84,7 +85,10 @@ class Applier:
         self._local = functools.partial(addresses.local, link)
 
     def apply(self, ops: Sequence[Op], peers: Mapping[str, PeerSpec] | None = None) -> Failures:
-        """Apply ops in order, and return the failed ones with errors. For ``peers``, see Links.ensure."""
+        """Apply ops in order, and return each failed op with its error.
+
+        ``peers`` describes the container end of each veth pair to create, by the host end's name.
+        """
         self._echoes.at_work = True
         try:
             return self._apply(ops, peers)
@@ -95,7 +99,8 @@ class Applier:
         failures: Failures = []
         together: Groups = []
         there: set[str] = set()
-        # Devices that could not be deleted. The firewall elements that restrict them must stay.
+        # The names of devices that could not be deleted. The nftables set elements that restrict their
+        # traffic must stay.
         kept: set[str] = set()
         for kind, group in itertools.groupby(ops, type):
             same = list(group)
@@ -124,7 +129,7 @@ class Applier:
         return failures
 
     def _release_link_local(self, ops: Sequence[Op]) -> None:
-        """Free the link-local addresses of the endpoints and networks that ``ops`` removed."""
+        """Release the link-local addresses of the endpoints and networks that ``ops`` removed."""
         elements = [op.key for op in ops if type(op) is DelElement]
         macs = [op.key.mac for op in ops if type(op) is DelFdb]
         if (elements or macs) and (claimants := self._firewall.learned("claimants")):
@@ -162,7 +167,7 @@ class Applier:
         return None
 
     def _change_elements(self, kind: type, ops: Sequence[Any]) -> None:
-        """Add or delete nftables set elements atomically, then delete the conntrack entries left stale."""
+        """Add or delete nftables set elements atomically, then delete outdated conntrack entries."""
         puts = {op.key: op.value for op in ops} if kind is PutElement else {}
         gone = {} if puts else {op.key: b"" for op in ops}
         self._firewall.change(puts, gone)
@@ -208,13 +213,16 @@ class Applier:
             self._replace(taken, index, failures)
 
     def _delete_unmarked(self, addrs: Sequence[Addr], index: Index) -> None:
-        """Delete those ``addrs`` that another program has added, so that we can add them as our own."""
+        """Delete those ``addrs`` that another program has added, so that we can add them again as meshd's."""
         with contextlib.suppress(KernelError):  # on failure, the next reconciliation retries
             ops = [DelAddr(addr) for addr in addresses.unmarked(self._netlink, addrs, index)]
             self._netlink.transact(self._noted(DelAddr, ops, index))
 
     def _in_bulk(self, ops: Sequence[Any], failures: Failures, there: Set[str]) -> None:
-        """Write FDB and neighbour entries in bulk. Retry refused entries as separate ops, to report why."""
+        """Write FDB and neighbour entries in bulk.
+
+        Each entry that the kernel refuses is retried as a separate op, so that its error can be reported.
+        """
         for kind, keys, values in (columns for op in ops for columns in op.columns()):
             devices = {key.dev for key in keys}
             index = self._links.indices([*devices], there)
@@ -226,7 +234,7 @@ class Applier:
     def _runs(
         self, kind: type, keys: Sequence[Any], values: Sequence[Any], index: Index
     ) -> list[KernelError | None]:
-        """Write many entries of one op type, packing similar ones into a single buffer.
+        """Write many FDB or neighbour entries, packing similar entries into a single buffer.
 
         A second thread packs the next buffer while the kernel processes the current one.
         """
@@ -269,8 +277,8 @@ class Applier:
     def _replace(self, ops: list[PutFdb], index: Index, failures: Failures) -> None:
         """Overwrite existing entries in the FDBs of VXLAN devices.
 
-        An old entry that uses a nexthop, or is not flagged as ours, is deleted first. The VXLAN driver would
-        otherwise report success without replacing it.
+        If the old entry uses a nexthop, or lacks meshd's flag (NTF_EXT_LEARNED), it is deleted first. The
+        VXLAN driver would otherwise report success without replacing the entry.
         """
         messages: list[bytes] = []
         owner: list[int] = []
@@ -290,7 +298,10 @@ class Applier:
 
 
 def _on_devices(ops: list[Op], index: Index, failures: Failures) -> list[Op]:
-    """Return the ops whose device exists. On a missing device, a delete succeeds and any other op fails."""
+    """Return the ops whose device exists.
+
+    Of the other ops, a deletion counts as successful, and any other op is added to ``failures``.
+    """
     for op in ops:
         if op.device not in index and not isinstance(op, Delete):
             words = f"device {op.device} does not exist"
@@ -299,7 +310,7 @@ def _on_devices(ops: list[Op], index: Index, failures: Failures) -> list[Op]:
 
 
 def _guards(op: Op, devices: Set[str]) -> bool:
-    """Return whether an op deletes firewall rules or elements that restrict one of these devices."""
+    """Return whether an op deletes nftables tables or set elements that restrict one of ``devices``."""
     if isinstance(op, DelElement):
         return op.device in devices
     return isinstance(op, SetFirewall) and not op.text
@@ -308,8 +319,8 @@ def _guards(op: Op, devices: Set[str]) -> bool:
 def _is_gone(op: Op, error: KernelError) -> bool:
     """Return whether a delete failed only because the object no longer exists.
 
-    When a device leaves its bridge, the bridge's FDB entries for it are removed, and deleting one fails with
-    EOPNOTSUPP.
+    When a device leaves its bridge, the kernel removes the bridge's FDB entries for that device. A later
+    request to delete such an entry fails with EOPNOTSUPP, which therefore also counts.
     """
     if not isinstance(op, Delete):
         return False

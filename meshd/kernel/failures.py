@@ -29,7 +29,7 @@ def first(answers: Iterable[KernelError | None], ignore: Container[int] = ()) ->
 
 
 def check(what: str, answers: Iterable[KernelError | None], ignore: Container[int] = ()) -> None:
-    """Raise the ``first`` error, if there is one, as an error about ``what``."""
+    """Raise the first error in ``answers`` whose errno is not in ``ignore``, as an error about ``what``."""
     if error := first(answers, ignore):
         raise about(what, error)
 

@@ -44,8 +44,8 @@ from meshd.plan.rulesets import Ruleset
 class Namespace:
     """Reads and changes the kernel objects of one cluster in the current network namespace.
 
-    ``vxlan_port`` is the cluster's VXLAN port, which distinguishes its objects from those of another cluster
-    on this host.
+    ``vxlan_port`` is the cluster's VXLAN port. It distinguishes this cluster's kernel objects from those of
+    another cluster on this host.
     """
 
     def __init__(self, vxlan_port: int = VXLAN_PORT) -> None:
@@ -57,7 +57,7 @@ class Namespace:
         self._container_devices = ContainerDevices(self._netlink)
         self._links = Links(self._netlink, self._echoes, self._container_devices)
         self.lan = Lan(self._netlink, self._container_devices)  # the devices of macvlan and ipvlan networks
-        self.bridging = Bridging(self._netlink)  # the ports of operators' bridges
+        self.bridging = Bridging(self._netlink)  # moves the host's NICs into and out of bridges
         self._table = names.table(vxlan_port)
         self._firewall = Firewall(self._echoes, self._table)
         self._conntrack = Conntrack()
@@ -86,14 +86,14 @@ class Namespace:
         self.close()
 
     def dump(self, cluster_mark: str, firewall: str = "", *, expected: Iterable[Kernel] = ()) -> Dump:
-        """Read our kernel objects, and report foreign ones. Raises KernelError.
+        """Read our kernel objects, and report other programs' objects on our devices. Raises KernelError.
 
         ``cluster_mark`` identifies this cluster in device aliases. ``firewall`` is the ruleset text that our
         tables should have been created from.
 
-        An FDB or neighbour entry that matches ``expected`` is removed from ``expected`` and omitted from the
-        result. Entries are thus compared while the kernel is still dumping, and only the differences take
-        memory.
+        If an FDB or neighbour entry in the kernel matches ``expected``, it is removed from ``expected`` and
+        omitted from the result. So entries are compared while the kernel is still dumping, and only the
+        differences take memory.
         """
         ahead, self._ahead = self._ahead or Prefetch(), None
         return actual.dump(
@@ -102,11 +102,14 @@ class Namespace:
         )  # fmt: skip
 
     def own_links(self, cluster_mark: str) -> dict[str, Link]:
-        """Read only our devices, which is fast however many entries they have. Raises KernelError."""
+        """Read only our devices. That is fast, because their FDB entries are not read. Raises KernelError."""
         return actual.links(self._netlink, cluster_mark, self._container_devices)
 
     def held_elements(self) -> Elements:
-        """Read the elements of our sets, even if another version created the tables. Raises KernelError."""
+        """Read our nftables set elements, even if another meshd version created the sets.
+
+        Raises KernelError.
+        """
         return self._firewall.held()
 
     def tables_of(self, ruleset: Ruleset) -> RulesetTables:
@@ -114,10 +117,10 @@ class Namespace:
         return RulesetTables(ruleset, self._firewall)
 
     def read_ahead(self, by_mac: Set[str] = frozenset()) -> None:
-        """Prefetch the FDB for the next ``dump`` on another thread. Call this after ``watch``.
+        """Start reading the FDB on another thread, for the next call of ``dump``.
 
-        ``by_mac`` names VXLAN devices that are not dumped, but queried for each MAC that the bridge forwards
-        to them (rows/bymac.py).
+        Subscribe to kernel events (``watch``) first, so that no change is missed. ``by_mac`` names VXLAN
+        devices whose entries are looked up one MAC at a time instead of being dumped (rows/bymac.py).
         """
         self._ahead = Prefetch(by_mac)
 
@@ -135,9 +138,9 @@ class Namespace:
             raise error
 
     def ends_at(self, pid: int, ifname: str, cluster_mark: str) -> list[str]:
-        """Return the host ends of this cluster's veths whose peer is ``ifname`` in the namespace of ``pid``.
+        """Find the veth ``ifname`` in the namespace of process ``pid``, and return the name of its host end.
 
-        Raises KernelError.
+        The result is a list, which is empty if this cluster has no such veth. Raises KernelError.
         """
         return self._container_devices.ends_at(pid, ifname, names.alias_head(cluster_mark))
 
@@ -148,7 +151,8 @@ class Namespace:
     def ended(self, ends: Mapping[str, int]) -> set[str]:
         """Return the endpoint devices whose container is gone. Raises KernelError.
 
-        For ``ends``, see ContainerDevices.ended.
+        Each key of ``ends`` is a device name. The value is the parent's ifindex for a macvlan or ipvlan, and
+        0 for the host end of a veth.
         """
         return self._container_devices.ended(ends)
 
@@ -176,9 +180,10 @@ class Namespace:
         return addresses.local(self._netlink)
 
     def route_within(self, bridges: Set[str], ours: Set[str]) -> None:
-        """Let the host route packets from each of ``bridges`` (internal networks) back into that bridge.
+        """Add routing rules that let the host route packets from a bridge back into the same bridge.
 
-        A bridge that is in ``ours`` but not in ``bridges`` loses the routing rule that allows this.
+        ``bridges`` names the bridges that need such a rule, which belong to internal networks. ``ours`` names
+        bridges of this cluster that may already have a rule. Those that are not in ``bridges`` lose it.
         """
         bridgerules.ensure(self._netlink, bridges, ours)
 
@@ -189,7 +194,10 @@ class Namespace:
     def forget_udp_flows(
         self, ports: Set[int], is_stale: Callable[[ConntrackEntry, Set[bytes]], bool]
     ) -> None:
-        """Delete the stale UDP flows to ``ports``. ``is_stale`` also receives this host's addresses."""
+        """Delete the conntrack entries of UDP flows to ``ports`` for which ``is_stale`` returns True.
+
+        ``is_stale`` is called with the entry and this host's packed addresses.
+        """
         local = self.local_addresses()
         self._conntrack.forget_udp(ports, lambda flow: is_stale(flow, local))
 
@@ -234,8 +242,11 @@ class Namespace:
         return self._wireguard
 
     def watch(self, *, own: bool = False) -> Watch:
-        """Subscribe to kernel events caused by other programs or, with ``own``, to our own as well.
+        """Subscribe to the kernel's change events.
 
-        Use the result on the event loop's thread, and only one at a time. Raises KernelError.
+        Events that meshd caused are included only if ``own`` is true.
+
+        Use the returned Watch on the event loop's thread, and keep only one Watch open at a time. Raises
+        KernelError.
         """
         return Watch(self._echoes, own=own, port_id=self._netlink.port_id, table=self._table)

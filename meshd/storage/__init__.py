@@ -1,1 +1,1 @@
-"""The files that this host keeps: its identity, the journal, and the boot copy of both."""
+"""The files that this host keeps: its identity, the journal, and a copy of both that lasts until reboot."""

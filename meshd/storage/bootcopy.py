@@ -4,10 +4,10 @@ The copy lasts until the next reboot, and therefore as long as the containers th
 Nothing is lost if the files on disk are damaged, deleted or replaced by older ones while those containers
 run.
 
-Each record is written to disk first. The disk may therefore be one record ahead of the copy, and is behind
-only if it has lost data. Older versions of meshd write no copy. If one has run since the copy was made, the
-disk shows a later daemon start than the copy, and the disk wins. A copy that cannot be written is removed,
-because a stale copy would be worse than none.
+Each journal record is written to disk first, and then to the copy. The disk may therefore be one record ahead
+of the copy, and is behind only if it has lost data. Older versions of meshd write no copy. If such a version
+has run since the copy was made, the journal on disk shows a later daemon start than the copy does, and the
+disk wins. A copy that cannot be written is removed, because a stale copy would be worse than none.
 """
 
 import contextlib
@@ -32,7 +32,10 @@ CHUNK_BYTES = 1 << 20
 
 
 class BootCopy:
-    """The boot copy of one host's state. All methods block, and none raises file system errors."""
+    """The copy of one host's state files in run_dir, which lasts until reboot.
+
+    All methods block, and none raises file system errors.
+    """
 
     def __init__(self, run_dir: Path, me: HostId) -> None:
         self.me = me
@@ -42,7 +45,7 @@ class BootCopy:
 
     @classmethod
     def left_in(cls, run_dir: Path) -> "BootCopy | None":
-        """Return the copy that an earlier daemon left in ``run_dir``, whatever its host id."""
+        """Return the copy of the state that an earlier daemon left in ``run_dir``, or None."""
         with contextlib.suppress(OSError, ValueError):
             (folder,) = (run_dir / "state").iterdir()
             return cls(run_dir, bytes.fromhex(folder.name))
@@ -58,14 +61,17 @@ class BootCopy:
         return b""
 
     def entries(self) -> list[Entry] | None:
-        """Return all entries, oldest first, or None if the copy is missing or damaged."""
+        """Return the entries of the copied snapshot and journal, oldest first.
+
+        Return None if the copy is missing or damaged.
+        """
         with contextlib.suppress(OSError, ValueError):
             if (self.folder / "journal").exists():
                 return _whole(self.folder)
         return None
 
     def nearly_equals(self, state_dir: Path) -> bool:
-        """Return whether the journal and the snapshot each differ from the copy by at most one byte.
+        """Return whether the journal and snapshot on disk each differ from their copy by at most a byte.
 
         If so, an unknown format number in ``state_dir`` is a corrupted byte and not a newer format. A later
         version of meshd would have changed more than one byte, because every start appends to the journal.
@@ -75,13 +81,16 @@ class BootCopy:
         return False
 
     def is_of(self, state_dir: Path) -> bool:
-        """Return whether ``state_dir`` has all of the copy's records. False if the copy has none."""
+        """Return whether ``state_dir`` has all the records that the copy in run_dir has.
+
+        Return False if the copy has no records.
+        """
         with contextlib.suppress(OSError, ValueError):
             return self._leads_to(state_dir) and bool(_whole(self.folder))
         return False
 
     def missed_by(self, state_dir: Path) -> str:
-        """Describe how ``state_dir`` has lost data that the copy holds, or return "" if it has not.
+        """If ``state_dir`` has lost data that the copy in run_dir still has, describe the loss. Otherwise "".
 
         Raises LaterFormatError.
         """
@@ -101,7 +110,7 @@ class BootCopy:
         return "" if current else "it is older than the last state written"
 
     def begin(self, state_dir: Path) -> None:
-        """Synchronise the copy with ``state_dir``, and open it for appending."""
+        """Update the copy in run_dir from ``state_dir``, and open the copied journal for appending."""
         with self._or_none():
             if not self._leads_to(state_dir):
                 shutil.rmtree(self._all, ignore_errors=True)  # also removes the copy of an earlier identity
@@ -111,9 +120,9 @@ class BootCopy:
                 self._take(name, state_dir)
 
     def keep_ring(self, text: str) -> None:
-        """Save a new keyring in the boot copy. If that fails, delete the copy's outdated keyring.
+        """Save a new keyring in the copy in run_dir. If that fails, delete the outdated keyring there.
 
-        This method may run concurrently with the others.
+        This method may run concurrently with the other methods.
         """
         try:
             files.write(self.folder / "keyring", text)
@@ -122,14 +131,14 @@ class BootCopy:
                 (self.folder / "keyring").unlink()
 
     def append(self, record: bytes) -> None:
-        """Append a record that has already been written to disk."""
+        """Append a record to the copied journal. The record must already be in the journal on disk."""
         if self._fd >= 0:
             with self._or_none():
                 if os.write(self._fd, record) != len(record):
                     raise OSError("no room for a record")
 
     def compacted(self, state_dir: Path) -> None:
-        """Copy the files again after a compaction."""
+        """Copy the snapshot and the journal from ``state_dir`` again, after a compaction."""
         if self._fd >= 0:
             with self._or_none():
                 for name in FILES:
@@ -156,7 +165,7 @@ class BootCopy:
             self._fd = os.open(target, os.O_WRONLY | os.O_APPEND | os.O_CLOEXEC)
 
     def _leads_to(self, state_dir: Path) -> bool:
-        """Return whether ``state_dir`` has the copy's snapshot, and a journal that starts with the copy's.
+        """Return whether ``state_dir`` equals the copy, apart from records appended to its journal.
 
         This is true at nearly every start, and can be checked without decoding any record.
         """
@@ -164,7 +173,10 @@ class BootCopy:
         return same_snapshot and _begins(state_dir / "journal", self.folder / "journal")
 
     def _last_start(self, entries: Iterable[Entry]) -> int:
-        """Return the incarnation of this host's latest start in ``entries``, or -1 if there is none."""
+        """Return the highest incarnation of this host in ``entries``, or -1 if there is none.
+
+        Each start of the daemon raises the incarnation, so a higher one means a later start.
+        """
         own = [each for each in entries if isinstance(each, Item) and each.key == Key(Kind.MEMBER, self.me)]
         return max((item.version.incarnation for item in own), default=-1)
 
@@ -187,7 +199,7 @@ def nearly_equal(one: bytes, other: bytes) -> bool:
 def _begins(file: Path, beginning: Path, *, whole: bool = False) -> bool:
     """Return whether ``file`` starts with the contents of ``beginning``.
 
-    With ``whole``, the files must be equal. Two missing files count as equal.
+    If ``whole`` is true, the files must be equal, and two missing files count as equal.
     """
     if not file.exists() or not beginning.exists():
         return whole and file.exists() == beginning.exists()
@@ -209,7 +221,7 @@ def _whole(folder: Path) -> list[Entry]:
 
 
 def _contents(entries: Iterable[Entry]) -> tuple[bytes, dict[tuple[int, bytes], Item]]:
-    """Return the digest of the shared records, and the records that are local to this host."""
+    """Return the digest of the cluster-wide records in ``entries``, and the host-local records by key."""
     store = replay(entries, b"")
     return store.digest, {item.key: item for item in store.everything() if item.kind >= FIRST_LOCAL_KIND}
 

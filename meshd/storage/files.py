@@ -12,8 +12,8 @@ from pathlib import Path
 from meshd.errors import ConfigError, StateError
 from meshd.text import decode
 
-# The size limit for files that the operator edits, enough for 10,000 seeds. A longer file is probably the
-# wrong one, and would be slow to parse.
+# The size limit for files that the operator edits, enough for 10,000 seed addresses. A longer file is
+# probably the wrong file, and would be slow to parse.
 OPERATORS_MAX_BYTES = 256 * 1024
 REPLACED = ".replaced"  # suffix of a damaged or outdated file that is kept for inspection
 FULL = "free up space on its file system, then start meshd again"
@@ -83,7 +83,10 @@ def write(path: Path, text: str) -> None:
 
 
 def put_back(path: Path, kept: bytes) -> None:
-    """Replace a text file with ``kept``, and save the replaced file beside it. Raises StateError."""
+    """Overwrite a text file with the contents ``kept``, saving the old file as *.replaced.
+
+    Raises StateError.
+    """
     if (text := read(path)) is not None:
         write(path.with_suffix(REPLACED), text.decode(errors="replace"))
     write(path, kept.decode(errors="replace"))

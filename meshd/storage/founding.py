@@ -22,11 +22,13 @@ class Founding(msgspec.Struct, frozen=True):
 
     # The operator's public key, or "" if this host was not given it.
     operator: Hex32 = ""
-    # The cluster secret (wire/keys.py, cluster_secret). It is needed if this host joined with a ring key
-    # other than the cluster's first. "" if this host was not given it.
+    # The secret from which all hosts derive the same digests (wire/keys.py, cluster_secret), or "" if this
+    # host was not given it. The secret comes from the cluster's first ring key, so a host that joined after a
+    # key rotation cannot compute it.
     secret: Hex32 = ""
     former: tuple[Hex32, ...] = ()  # earlier operator keys that have signed expulsions
-    # If `meshctl join` was run again on this host: the addresses of the hosts to ask with the new token.
+    # The addresses of the hosts to contact with the new token, if `meshctl join` was run again on this host.
+    # Otherwise empty.
     seeds: tuple[str, ...] = ()
 
     def cluster_secret(self, key: keys.RingKey) -> bytes:
@@ -35,7 +37,10 @@ class Founding(msgspec.Struct, frozen=True):
 
 
 def read(keyring: Path) -> Founding:
-    """Read the file beside ``keyring``, if there is one. Raises ConfigError."""
+    """Read the ``cluster.toml`` in the directory of ``keyring``. Raises ConfigError.
+
+    If there is no such file, return the defaults.
+    """
     path = keyring.with_name("cluster.toml")
     if not path.exists():
         return Founding()

@@ -39,7 +39,7 @@ class Identity(msgspec.Struct, frozen=True):
     """This host's id and secrets."""
 
     host: HostId
-    secret: bytes  # the key for the digest of the cluster's state; the same on all hosts
+    secret: bytes  # the cluster secret, the same on all hosts, with which the digest of the records is keyed
     key: bytes  # this host's private key (wire/hostkeys.py)
     cloned: bool = False  # the state on disk belonged to another machine, and was moved aside
     new: bool = False  # the identity was just created, so no address has been allocated under it yet
@@ -69,8 +69,9 @@ def load(
 ) -> Identity:
     """Read this host's identity, or create one.
 
-    ``secret`` is stored at the first start and never changes afterwards. With ``copied``, the existing state
-    is treated as another host's, even if it is bound to this machine.
+    ``secret`` is the cluster secret. It is stored at the first start and never changes afterwards. If
+    ``copied`` is true, the existing state is treated as a clone of another host's, even if its machine-id
+    matches this machine.
 
     Raises StateError if the identity is damaged, or if there is a journal but no identity. Creating a new id
     in those cases would make peers see two hosts at this address.
@@ -82,7 +83,7 @@ def load(
     if text is not None:
         found, bound = _parse(path, text)
         if bound == machine and not copied:
-            if not found.key:  # written by a version without host keys
+            if not found.key:  # an earlier version, which gave hosts no private key, wrote the file
                 found = msgspec.structs.replace(found, key=entropy(KEY_BYTES))
                 _write(path, found, machine)
             return found
@@ -102,14 +103,14 @@ def is_empty(state_dir: Path) -> bool:
 
 
 def kept_in(copy: BootCopy) -> Identity | None:
-    """Return the identity in the boot copy, or None if it is missing or this version cannot read it."""
+    """Return the identity from the copy in run_dir, or None if it is missing or unreadable."""
     with contextlib.suppress(StateError):
         return _parse(copy.folder, copy.read("identity"))[0]
     return None
 
 
 def restore(state_dir: Path, copy: BootCopy) -> str:
-    """Restore a damaged or missing identity from the boot copy.
+    """If the identity in ``state_dir`` is damaged or missing, restore it from the copy in run_dir.
 
     Return a description of the problem, or "" if there was none. Raises StateError.
     """
@@ -122,10 +123,11 @@ def restore(state_dir: Path, copy: BootCopy) -> str:
 
 
 def _is_damaged(path: Path, text: bytes, copy: BootCopy) -> bool:
-    """Return whether an identity that differs from the boot copy's is damaged.
+    """Return whether an identity file is damaged, given that it differs from its copy in run_dir.
 
-    A file with one wrong digit still parses, and looks like another host's identity. It counts as damaged if
-    the journal beside it matches the boot copy's. Raises StateError if the file has a later format.
+    A file with one wrong digit still parses, and looks like another host's identity. Such a file counts as
+    damaged if the journal in the same directory matches the journal's copy, and so is this host's. Raises
+    StateError if the file has a later format.
     """
     try:
         _, machine = _parse(path, text)
@@ -134,14 +136,16 @@ def _is_damaged(path: Path, text: bytes, copy: BootCopy) -> bool:
         if later and not (nearly_equal(text, copy.read("identity")) and copy.nearly_equals(path.parent)):
             raise
         return True
-    # An empty hash of the machine-id is not damage: ``disown`` writes it on purpose.
+    # An empty machine-id hash is not damage. ``disown`` empties the hash on purpose, so that the next start
+    # creates a new identity.
     return bool(machine) and copy.is_of(path.parent)
 
 
 def disown(state_dir: Path) -> None:
-    """Unbind the identity from this machine, so that the next start treats it as a clone's.
+    """Erase the machine-id hash in the identity file, so that the next start creates a new identity.
 
-    Raises StateError.
+    That start treats the existing state as cloned from another machine, and moves it aside. Raises
+    StateError.
     """
     path = state_dir / "identity"
     text = files.read(path)
@@ -151,7 +155,7 @@ def disown(state_dir: Path) -> None:
 
 def _write(path: Path, who: Identity, machine: str) -> None:
     document = {"format": _FORMAT, "host": who.host.hex(), "secret": who.secret.hex(), "machine": machine}
-    document["key"] = who.key.hex()  # a newer field, which earlier versions ignore
+    document["key"] = who.key.hex()  # earlier versions do not know the private key's field, and ignore it
     files.write(path, json.dumps(document, indent=1) + "\n")
 
 

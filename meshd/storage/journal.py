@@ -26,7 +26,8 @@ from meshd.storage.journalfiles import (
     read_snapshot,
 )
 
-# Disk space set aside so that deletions can be recorded on a full disk: 8,000 of them, at 130 bytes each.
+# The disk space that is set aside so that deletions can be recorded on a full disk. It holds 8,000 deletions
+# of 130 bytes each.
 RESERVE_BYTES = 1024 * 1024
 
 
@@ -46,17 +47,20 @@ class Journal:
         self.found = False
         """Whether ``load`` found a journal or a snapshot, even an empty one."""
         self.had_copy = False
-        """Whether ``load`` found the boot copy. Without it, the state on disk may be outdated."""
+        """Whether ``load`` found the journal's copy in run_dir.
+
+        Without that copy, meshd cannot tell whether the state on disk is outdated.
+        """
         self.restored = ""
-        """Why ``load`` replaced the files on disk with the boot copy, or "" if it did not."""
+        """Why ``load`` replaced the files on disk with their copies from run_dir, or "" if it did not."""
         self.lost = ""
-        """Where ``load`` found unreadable records, or "" if there were none."""
+        """A message that says where ``load`` found damaged journal records, or "" if it found none."""
 
     def load(self) -> list[Entry]:
         """Return all entries, oldest first, and open the journal for appending.
 
-        Damaged records are skipped and reported in ``lost``. Raises StateError if a file cannot be read at
-        all, in which case nothing on disk is changed.
+        Damaged journal records are skipped, and the attribute ``lost`` says where they were. Raises
+        StateError if a file cannot be read at all, in which case nothing on disk is changed.
         """
         self._restore()
         self.found = self._path.exists() or self._snapshot.exists()
@@ -70,7 +74,7 @@ class Journal:
         return entries + found.entries
 
     def _restore(self) -> None:
-        """Replace the files on disk with the boot copy if they have lost data."""
+        """If the journal or snapshot on disk has lost data, replace both with their copies from run_dir."""
         if self._copy is None:
             return
         self.had_copy = (self._copy.folder / "journal").exists()
@@ -85,7 +89,8 @@ class Journal:
                     self._put(path, kept.read_bytes())
                 else:
                     path.unlink(missing_ok=True)
-                # The .prev backup is from the same outdated state, so ``load`` must not fall back to it.
+                # The .prev file is as outdated as the file that was just replaced. Delete it, so that loading
+                # cannot fall back to it.
                 path.with_suffix(".prev").unlink(missing_ok=True)
 
     def _put(self, path: Path, data: bytes) -> None:
@@ -96,7 +101,7 @@ class Journal:
         sync_dir(self.directory)
 
     def _load_snapshot(self) -> list[Entry]:
-        """Read the snapshot or, if it is damaged or missing, the previous snapshot and journal."""
+        """Read the snapshot. If it is damaged or missing, read the previous snapshot and journal instead."""
         previous, since = self._snapshot.with_suffix(".prev"), self._path.with_suffix(".prev")
         try:
             if since.exists() and not self._snapshot.exists():
@@ -142,8 +147,8 @@ class Journal:
     def append(self, entries: Iterable[Entry]) -> None:
         """Append the entries as one atomic journal record, and flush it to disk with fdatasync.
 
-        Raises OSError if the write fails. Any partly written bytes are then truncated. If a full disk refuses
-        that too, the truncation is retried before the next write.
+        If the write fails, any partly written bytes are truncated, and OSError is raised. If the truncation
+        fails too, as it may on a full disk, it is retried before the next write.
         """
         record = pack_record(pack_entries(entries))
         self._sync_rename()
@@ -187,13 +192,16 @@ class Journal:
             raise
         os.close(self._fd)
         self._fd, self.size, self._renamed = fd, len(JOURNAL_MAGIC), True
-        with contextlib.suppress(OSError):  # the next ``append`` retries this, and raises if it fails
+        with contextlib.suppress(OSError):  # if this fsync fails, the next ``append`` retries it
             self._sync_rename()
         if self._copy is not None:
             self._copy.compacted(self.directory)
 
     def _sync_rename(self) -> None:
-        """Make a new journal's name durable, or a crash would bring back the old one. Raises OSError."""
+        """Fsync the directory if the journal was just replaced. Raises OSError.
+
+        Otherwise a crash could bring back the old journal.
+        """
         if self._renamed:
             sync_dir(self.directory)
             self._renamed = False

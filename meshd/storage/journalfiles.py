@@ -26,7 +26,10 @@ from meshd.wire.items import decode_item, encode_item
 JOURNAL_MAGIC = b"meshdjn1"
 SNAPSHOT_MAGIC = b"meshdsn1"
 _RECORD = struct.Struct(">III")
-"""A record's header. zlib's crc32 is in the standard library, and finds torn writes as well as crc32c."""
+"""A journal record's header: the body's length, the body's CRC, and a CRC of those two fields.
+
+The CRC is zlib's crc32, which is in the standard library and detects torn writes as reliably as crc32c.
+"""
 
 _SNAPSHOT = struct.Struct(">8sHQ32s")
 _FORMAT = 1
@@ -35,7 +38,7 @@ _KEY = struct.Struct(">B16s")
 _ITEM, _FORGOTTEN = 1, 2
 
 Entry = Item | Key
-"""An item to store, or the key of an item to forget."""
+"""One entry of a journal or snapshot: a record to store (Item), or the Key of a record to remove."""
 
 
 class LaterFormatError(ValueError):
@@ -46,14 +49,16 @@ class JournalRead(NamedTuple):
     """The result of reading a journal."""
 
     entries: list[Entry]
-    good: int = 0  # the file's size in bytes, without a last record that a crash interrupted
-    cut: int = 0  # the size of that interrupted record in bytes
-    damaged: str = ""  # where acknowledged records were damaged and skipped, or "" if none were
-    mended: bytes = b""  # the file's contents without the damaged records; empty unless ``damaged`` is set
+    # The journal's size in bytes. If a crash interrupted the write of the last record, that record is not
+    # counted.
+    good: int = 0
+    cut: int = 0  # the bytes at the journal's end that belong to a write interrupted by a crash, or 0
+    damaged: str = ""  # a message that says where damaged records were skipped, or "" if there were none
+    mended: bytes = b""  # the journal's contents without the damaged records, or b"" if none is damaged
 
 
 def pack_entries(entries: Iterable[Entry]) -> bytes:
-    """Encode entries as one body."""
+    """Encode entries as the body of a journal record or snapshot."""
     parts = []
     for entry in entries:
         if isinstance(entry, Item):
@@ -65,7 +70,7 @@ def pack_entries(entries: Iterable[Entry]) -> bytes:
 
 
 def unpack_entries(body: bytes) -> Iterator[Entry]:
-    """Decode one body. Raises ValueError for anything that pack_entries did not write."""
+    """Decode the body of a journal record or snapshot. Raises ValueError if it is malformed."""
     offset = 0
     while offset < len(body):
         if offset + _ENTRY.size > len(body):
@@ -88,7 +93,7 @@ def unpack_entries(body: bytes) -> Iterator[Entry]:
 
 
 def pack_record(body: bytes) -> bytes:
-    """Frame one body as a journal record."""
+    """Put a header with length and checksums before ``body``, which makes it a journal record."""
     head = _RECORD.pack(len(body), zlib.crc32(body), 0)[:8]
     return head + zlib.crc32(head).to_bytes(4, "big") + body
 
@@ -145,7 +150,10 @@ def read_journal(path: Path) -> JournalRead:
 
 
 def _record_end(data: bytes, offset: int) -> int | None:
-    """Return the end of the record at ``offset``, None if a crash truncated it, or 0 if it is damaged."""
+    """Return the offset at which the journal record at ``offset`` ends.
+
+    Return None if a crash truncated the record, and 0 if the record is damaged.
+    """
     start = offset + _RECORD.size
     if start > len(data) or (not any(data[offset:start]) and not any(data[start:])):
         return None
@@ -162,7 +170,7 @@ def _next_record(data: bytes, offset: int) -> int:
     """Return the start of the next intact record at or after ``offset``, or else the end of ``data``."""
     for at in range(offset, len(data) - _RECORD.size):
         if data[at]:
-            continue  # records are shorter than 16 MB, so the length's first byte is 0
+            continue  # no record starts here: records are under 16 MB, so their first byte is 0
         length, _, head_crc = _RECORD.unpack_from(data, at)
         if length and zlib.crc32(data[at : at + 8]) == head_crc and _record_end(data, at):
             return at
@@ -170,10 +178,11 @@ def _next_record(data: bytes, offset: int) -> int:
 
 
 def _check_magic(magic: bytes, ours: bytes, *, any_record: bool = False) -> None:
-    """Raise if a file's magic bytes differ from ``ours``. Their last byte is the format version.
+    """Check a file's magic bytes against the expected bytes ``ours``, whose last byte is the format version.
 
-    If the file contains a valid record (``any_record``), unrecognised magic bytes are taken to be damaged,
-    and are accepted. A different format version always raises.
+    Raises LaterFormatError if only the version differs. Any other difference raises ValueError, unless
+    ``any_record`` is true. That argument says that the file has a valid journal record, so only its first
+    bytes are damaged.
     """
     if magic[:-1] == ours[:-1] and magic != ours and magic[-1:].isdigit():
         raise LaterFormatError("written in a format that this version cannot read")

@@ -1,4 +1,4 @@
-"""Restores the identity and the keyring in state_dir from the boot copy at start-up, if necessary.
+"""At start-up, restores a lost identity or keyring in state_dir from the copy in run_dir (bootcopy.py).
 
 This module also decides whether an empty state_dir is filled from the copy. Once the identity is back,
 journal.py restores the journal and the snapshot.
@@ -33,7 +33,7 @@ def restore(state_dir: Path, copy: BootCopy, seed: Path, boot_id: str) -> str:
 
 
 def _serves_containers(copy: BootCopy, boot_id: str) -> bool:
-    """Return whether the copy's host is still a member and has containers attached in this boot."""
+    """Return whether the state in ``copy`` is of a cluster member that has attached containers since boot."""
     store = replay(copy.entries() or (), b"")
     member = store.get(Kind.MEMBER, copy.me)
     if store.get(Kind.FORGOTTEN, copy.me) or (member and member.version.counter == Rank.LEFT):
@@ -47,10 +47,10 @@ def _serves_containers(copy: BootCopy, boot_id: str) -> bool:
 
 
 def _same_cluster(copy: BootCopy, seed: Path) -> bool:
-    """Return whether the operator's keyring file ``seed`` belongs to the same cluster as the boot copy.
+    """Return whether the operator's keyring file ``seed`` is for the same cluster as the state in ``copy``.
 
-    It does if it yields the same cluster secret, or if its primary key is in the copy's keyring. Raises
-    ConfigError.
+    The cluster is the same if the file yields the same cluster secret, or if the file's primary key is in the
+    copy's keyring. Raises ConfigError.
     """
     who, live = identity.kept_in(copy), _ring(copy.read("keyring"))
     if who is None:
@@ -60,7 +60,9 @@ def _same_cluster(copy: BootCopy, seed: Path) -> bool:
 
 
 def _restore_ring(state_dir: Path, copy: BootCopy, seed: Path) -> str:
-    """Restore the keyring in state_dir from the boot copy, if both hold the same identity.
+    """Restore a damaged, outdated or missing keyring in state_dir from the copy in run_dir.
+
+    Nothing is restored unless both directories hold the same identity.
 
     A valid keyring with different keys may have been written on purpose, so it is replaced only if the
     journal has lost data too. A missing keyring is not restored if the operator's keyring file ``seed`` is

@@ -21,7 +21,7 @@ SYSFS = Path("/sys/class/net")
 
 
 def described(seen: linkdump.LinkInfo, master: linkdump.LinkInfo | None) -> dict[str, Any]:
-    """Return the ``Nic`` fields that need only the device itself and its bridge or bond (``master``)."""
+    """Return the ``Nic`` fields that can be read from a device and from its bridge or bond (``master``)."""
     return {
         "name": seen.name, "index": seen.ifindex, "kind": seen.kind, "alias": seen.alias,
         "mtu": seen.mtu, "mac": seen.mac, "up": seen.up, "carrier": bool(seen.flags & linkdump.IFF_LOWER_UP),
@@ -50,12 +50,15 @@ class Bridging:
         )
 
     def sharing(self, index: int) -> list[Upper]:
-        """Return a NIC's macvlans and ipvlans, which keep it from joining a bridge. Raises KernelError."""
+        """Return the macvlans and ipvlans on a NIC. While any exist, the NIC cannot join a bridge.
+
+        Raises KernelError.
+        """
         kinds = (*uppers.MACVLANS, *uppers.IPVLANS)
         return [upper for upper in uppers.visible(self._netlink, index) if upper.kind in kinds]
 
     def dependent(self, index: int) -> Upper | None:
-        """Return a device that is stacked on the interface ``index``, if any. Raises KernelError."""
+        """Return any device stacked on the ifindex ``index``, such as a VLAN, or None. Raises KernelError."""
         return uppers.dependent(self._netlink, index)
 
     def _accepts_ra(self, index: int) -> bool:
@@ -63,7 +66,10 @@ class Bridging:
         return accept_ra == 2 or (accept_ra == 1 and not forwards)
 
     def brief(self, name: str) -> Nic:
-        """Read one device cheaply, leaving ``ports`` and ``accept_ra`` unset. Raises KernelError."""
+        """Read a device cheaply, without the ``Nic`` fields ``ports`` and ``accept_ra``.
+
+        Raises KernelError.
+        """
         seen = linkdump.get(self._netlink, name)
         if seen is None:
             return Nic(name, missing=True)
@@ -99,9 +105,9 @@ class Bridging:
     def leave(self, move: Move) -> list[KernelError]:
         """Remove a NIC from a bridge, and give the NIC its addresses and routes back from the bridge.
 
-        With ``move.restore``, also restore configuration that the NIC had when it joined but that has been
-        lost since. A step that the kernel refuses does not stop the others; its error is returned. Raises
-        KernelError.
+        If ``move.restore`` is set, also restore any addresses and routes that the NIC had when it joined and
+        that have disappeared since. If the kernel refuses a step, the remaining steps still run, and the
+        result lists the error. Raises KernelError if the kernel cannot be queried.
         """
         card, bridge = self._device(move.card), self._device(move.bridge)
         if card is None:
@@ -109,8 +115,8 @@ class Bridging:
         theirs, before = configuration.unpack(move.others), configuration.unpack(move.before)
         had = configuration.aged(configuration.unpack(move.configuration), move.elapsed_s)
         now = configuration.read(self._netlink, bridge.number) if bridge is not None else []
-        # The NIC gets back the addresses and routes that it brought to the bridge, unless another port
-        # brought them too. If it is the last port, it also gets those that were added to the bridge later.
+        # The NIC gets back the addresses and routes that it brought to the bridge, unless another NIC brought
+        # the same ones. The last NIC to leave also gets any that were added to the bridge later.
         mine = configuration.keys(configuration.without(had, theirs))
         gained = configuration.keys([] if move.others else configuration.without(now, before))
         moving = [thing for thing in now if configuration.key(thing) in mine | gained]

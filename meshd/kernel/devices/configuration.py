@@ -30,7 +30,8 @@ NEWADDR, NEWROUTE = addresses.RTM_NEWADDR, hostroutes.RTM_NEWROUTE
 NEWNEIGH, NEWNEXTHOP = rows.RTM_NEWNEIGH, nexthops.RTM_NEWNEXTHOP
 
 IFA_LABEL, IFA_BROADCAST, IFA_RT_PRIORITY, IFA_F_MANAGETEMPADDR = 3, 4, 9, 0x100
-# The flags that user space may set: HOMEADDRESS, MANAGETEMPADDR, NOPREFIXROUTE, MCAUTOJOIN.
+# The address flags that user space may set, and that are therefore copied with an address: HOMEADDRESS,
+# MANAGETEMPADDR, NOPREFIXROUTE, MCAUTOJOIN.
 IFA_F_KEPT = 0x10 | IFA_F_MANAGETEMPADDR | 0x200 | 0x400
 FOREVER = 0xFFFFFFFF
 LABEL_MAX_CHARS = 15
@@ -45,8 +46,8 @@ NTF_ROUTER, NTF_KEPT = 0x80, 0x10 | 0x80  # NTF_KEPT: the neighbour flags to cop
 NHA_OIF, NHA_GATEWAY, NHA_ENCAP_TYPE, NHA_ENCAP = 5, 6, 7, 8
 
 _U32 = struct.Struct("=I")
-_LIFETIMES = struct.Struct("=IIII")  # preferred, valid, and two timestamps
-_ROUTE_CACHE = struct.Struct("=IIi")  # references, last use, expires
+_LIFETIMES = struct.Struct("=IIII")  # struct ifa_cacheinfo: preferred and valid lifetime, two timestamps
+_ROUTE_CACHE = struct.Struct("=IIi")  # struct rta_cacheinfo: reference count, last use, time to expiry
 
 _HEADS = {NEWADDR: IFADDRMSG, NEWROUTE: RTMSG, NEWNEIGH: NDMSG, NEWNEXTHOP: NHMSG}
 _KEPT = {
@@ -76,7 +77,8 @@ class ConfigItem(NamedTuple):
 
     kind: int  # the type of the netlink message that creates the item, such as NEWADDR
     head: tuple[int, ...]  # the fields of the message's fixed header, such as struct ifaddrmsg
-    attrs: tuple[tuple[int, bytes], ...]  # the attributes that define the item
+    # the netlink attributes of the address, route, nexthop or neighbour, as (type, value)
+    attrs: tuple[tuple[int, bytes], ...]
 
     def get(self, attribute: int) -> bytes:
         """Return an attribute's value, or b"" if it is absent."""
@@ -84,7 +86,10 @@ class ConfigItem(NamedTuple):
 
 
 def _dump(link: netlink.Netlink, kind: int, selection: bytes) -> Iterator[frames.Parsed]:
-    """Dump all items whose RTM_NEW* number is ``kind``. The RTM_GET* number is always 2 higher."""
+    """Dump all addresses, routes, nexthops or neighbours.
+
+    ``kind`` is their RTM_NEW* message type. The matching RTM_GET* type is always 2 higher.
+    """
     return frames.parse(link.dump(frames.request(kind + 2, 0, selection)), kind, _HEADS[kind])
 
 
@@ -123,7 +128,9 @@ def _route(head: tuple[int, ...], said: dict[int, bytes], index: int) -> Iterato
     table = frames.number(said.get(RTA_TABLE)) or table
     automatic = table == RT_TABLE_LOCAL and protocol == hostroutes.RTPROT_KERNEL
     if flags & RTM_F_CLONED or automatic or RTA_NH_ID in said:
-        return  # skip cached and automatic routes, and those that move with their nexthop object
+        # Skip cached routes and the kernel's local routes. Also skip a route that uses a nexthop object,
+        # because moving the nexthop object moves the route too.
+        return
     head = (*head[:8], flags & RTNH_F_ONLINK)
     if len(said.get(RTA_CACHEINFO, b"")) >= _ROUTE_CACHE.size:
         _, _, expires = _ROUTE_CACHE.unpack_from(said[RTA_CACHEINFO])
@@ -164,7 +171,10 @@ def _moved_hops(paths: bytes, source: Device, target: Device) -> bytes:
 
 
 def key(thing: ConfigItem) -> tuple[object, ...]:
-    """Return a key that identifies an item regardless of its device and of fields that change over time."""
+    """Return a value by which two addresses, routes, nexthops or neighbours can be compared.
+
+    The value ignores the device, and fields that change over time, such as lifetimes.
+    """
     if thing.kind == NEWADDR:
         return NEWADDR, thing.head[1], address_of(thing)
     if thing.kind == NEWNEIGH:
@@ -177,7 +187,7 @@ def key(thing: ConfigItem) -> tuple[object, ...]:
 
 
 def is_link_local(thing: ConfigItem) -> bool:
-    """Return whether an item is an IPv6 link-local address or route, of which each device has its own."""
+    """Return whether ``thing`` is an IPv6 link-local address or route. Every device has its own."""
     if thing.kind not in (NEWADDR, NEWROUTE) or thing.head[0] != socket.AF_INET6:
         return False
     ip = thing.get(IFA_ADDRESS) if thing.kind == NEWADDR else thing.get(RTA_DST)
@@ -185,18 +195,18 @@ def is_link_local(thing: ConfigItem) -> bool:
 
 
 def keys(things: Iterable[ConfigItem]) -> set[tuple[object, ...]]:
-    """Return the items' identities, for comparing items of different devices."""
+    """Return a comparison key for each address, route, nexthop or neighbour, ignoring its device."""
     return set(map(key, things))
 
 
 def without(things: Iterable[ConfigItem], others: Iterable[ConfigItem]) -> list[ConfigItem]:
-    """Return those of ``things`` that are not among ``others``, comparing them by ``key``."""
+    """Return the ``things`` that are not among ``others``, regardless of device and remaining lifetime."""
     known = keys(others)
     return [thing for thing in things if key(thing) not in known]
 
 
 def ordered(things: Iterable[ConfigItem]) -> list[ConfigItem]:
-    """Sort items so that each comes after those that it depends on."""
+    """Sort a device's configuration into the order in which it must be added, starting with addresses."""
     return sorted(things, key=_rank)
 
 
@@ -206,12 +216,15 @@ def is_v6_address(thing: ConfigItem) -> bool:
 
 
 def address_of(thing: ConfigItem) -> bytes:
-    """Return the packed IP address of an item that is an address."""
+    """Return the packed IP address of ``thing``, which must be an address and not, say, a route."""
     return thing.get(IFA_LOCAL) or thing.get(IFA_ADDRESS)
 
 
 def local_v6(link: netlink.Netlink, index: int) -> set[bytes]:
-    """Return the packed IPv6 addresses of a device that have a local route, and so can receive packets."""
+    """Return those IPv6 addresses of a device that can already receive packets, in packed form.
+
+    An address can receive packets once the kernel has added its local route.
+    """
     return {
         said.get(RTA_DST, b"")
         for head, said in _routes_on(link, socket.AF_INET6, index)
@@ -222,8 +235,8 @@ def local_v6(link: netlink.Netlink, index: int) -> set[bytes]:
 def neighbours(link: netlink.Netlink, index: int) -> list[ConfigItem]:
     """Read the neighbours that the kernel has learned on a device. Raises KernelError.
 
-    The entries get the state STALE. When they are copied to another device, the kernel then uses them at once
-    and verifies them afterwards.
+    The returned entries have the state STALE. If they are copied to another device, that state makes the
+    kernel use them at once and verify them afterwards.
     """
     found = []
     for (family, _, _, flags, kind), said in _neighbours_on(link, index, rows.NUD_ANSWERED):
@@ -233,14 +246,15 @@ def neighbours(link: netlink.Netlink, index: int) -> list[ConfigItem]:
 
 
 def put(things: Iterable[ConfigItem], source: Device, target: Device) -> list[bytes]:
-    """Pack requests that add the items of ``source`` to ``target``, in dependency order."""
+    """Pack requests that copy ``things`` from the device ``source`` to ``target``, in dependency order."""
     return [_put(thing, source, target) for thing in ordered(things)]
 
 
 def drop(things: Iterable[ConfigItem], device: Device) -> list[bytes]:
-    """Pack requests that remove items from a device, in reverse dependency order.
+    """Pack requests that remove addresses, routes and neighbours from a device, dependent ones first.
 
-    Nexthop objects are skipped, because ``put`` moves them instead of copying them.
+    Nexthop objects are skipped: adding a nexthop object to the new device has already removed it from the old
+    device.
     """
     return [_drop(thing, device) for thing in reversed(ordered(things)) if thing.kind != NEWNEXTHOP]
 
@@ -319,7 +333,7 @@ def _join(attrs: dict[int, bytes]) -> bytes:
 
 
 def aged(things: Iterable[ConfigItem], seconds: int) -> list[ConfigItem]:
-    """Return items as they would be after ``seconds``: with shorter lifetimes, and without expired ones."""
+    """Return ``things`` as they would be ``seconds`` later, with shorter lifetimes or expired."""
     kept = []
     for thing in things:
         attrs = dict(thing.attrs)
@@ -364,7 +378,10 @@ def _is_autoconf(address: ConfigItem) -> bool:
 
 
 def of(thing: ConfigItem, source: Device, target: Device) -> ConfigItem:
-    """Return an item in which the multipath next hops on the device ``source`` use ``target`` instead."""
+    """Return ``thing`` with its multipath next hops changed from the device ``source`` to ``target``.
+
+    Anything other than a multipath route is returned unchanged.
+    """
     if not thing.get(RTA_MULTIPATH) or thing.kind != NEWROUTE or source.number == target.number:
         return thing
     attrs = dict(thing.attrs) | {RTA_MULTIPATH: _moved_hops(thing.get(RTA_MULTIPATH), source, target)}
@@ -372,7 +389,7 @@ def of(thing: ConfigItem, source: Device, target: Device) -> ConfigItem:
 
 
 def pack(things: Iterable[ConfigItem]) -> bytes:
-    """Encode items for storage on disk, as concatenated netlink messages."""
+    """Encode a device's configuration for storage on disk, as concatenated netlink messages."""
     return b"".join(
         frames.request(thing.kind, 0, _HEADS[thing.kind].pack(*thing.head) + _join(dict(thing.attrs)))
         for thing in things
@@ -390,7 +407,7 @@ def unpack(data: bytes) -> list[ConfigItem]:
 
 
 def text(thing: ConfigItem) -> str:
-    """Describe an item in the terms of ip(8)."""
+    """Describe an address, route, nexthop or neighbour in the terms of ip(8)."""
     if thing.kind == NEWADDR:
         return f"address {ipaddress.ip_address(address_of(thing))}/{thing.head[1]}"
     if thing.kind == NEWNEIGH:

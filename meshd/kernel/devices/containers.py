@@ -31,15 +31,16 @@ class ContainerDevices:
     def __init__(self, link: netlink.Netlink) -> None:
         self._netlink = link
         self._any = True
-        # Maps meshd's name for each device to the (nsid, ifindex) at which the last ``look`` found it.
+        # Where the latest search of the containers found each device: meshd's name for the device ->
+        # (namespace id, ifindex).
         self.found: dict[str, tuple[int, int]] = {}
 
     def expected(self) -> None:
-        """Note that an endpoint's macvlan or ipvlan was created, so that namespaces are searched again."""
+        """Note that a macvlan or ipvlan was created, so that the next search of containers is not skipped."""
         self._any = True
 
     def look(self) -> list[LinkInfo]:
-        """Return our container devices in other namespaces.
+        """Search other namespaces for our endpoints' macvlan and ipvlan devices, and return those devices.
 
         The search costs one request per namespace. It is skipped if the last search found nothing and no
         device has been created since.
@@ -60,10 +61,10 @@ class ContainerDevices:
         return container_devices
 
     def delete(self, name: str) -> KernelError | None:
-        """Delete a container device in whichever namespace it is. A missing device counts as success.
+        """Delete an endpoint's macvlan or ipvlan inside its container. A missing device counts as success.
 
-        Its location is verified first: once a namespace is gone, the same nsid and ifindex may refer to
-        another container's device.
+        The cached location (nsid and ifindex) is verified first, because after a namespace is destroyed the
+        same numbers may refer to another container's device.
         """
         self._any = True
         if not self._is_still(name):
@@ -79,9 +80,10 @@ class ContainerDevices:
         return error if name in self.found else None
 
     def ends_at(self, pid: int, ifname: str, head: str) -> list[str]:
-        """Find the veth ``ifname`` in the namespace of process ``pid``, and return its host end's name.
+        """Find the veth ``ifname`` in the namespace of process ``pid``, and return the name of its host end.
 
-        The list is empty unless the host end's alias starts with ``head``. Raises KernelError.
+        The result is a list with that one name. The list is empty if there is no such veth, or if the host
+        end's alias does not start with the prefix ``head``. Raises KernelError.
         """
         nsid = nsids.of_process(self._netlink, pid)
         ends = linkdump.read(self._netlink, linkdump.dump_request("veth"))
@@ -96,9 +98,9 @@ class ContainerDevices:
     def ended(self, ends: Mapping[str, int]) -> set[str]:
         """Return the devices in ``ends`` whose container is gone. Raises KernelError.
 
-        ``ends`` maps the name of each macvlan or ipvlan to its parent's ifindex, and the name of each veth's
-        host end to 0. A namespace that the kernel is still destroying counts as gone. A device that was
-        deleted along with its parent is not returned, because its container is still running.
+        Each key of ``ends`` is a device name. The value is the parent's ifindex for a macvlan or ipvlan, and
+        0 for the host end of a veth. A namespace that the kernel is still destroying counts as gone. If a
+        device was deleted along with its parent, it is not returned, because the container is still running.
         """
         devices = linkdump.read(self._netlink)
         here = {seen.name: seen for seen in devices if seen.name in ends}
@@ -116,7 +118,7 @@ class ContainerDevices:
         return gone | {name for name in missing if name not in self.found and ends[name] in indices}
 
     def where(self, name: str) -> tuple[int, int] | None:
-        """Return the (nsid, ifindex) at which ``look`` found a device, or None if it is no longer there."""
+        """Return the (nsid, ifindex) at which the latest search found a device, or None if it has left."""
         return self.found[name] if self._is_still(name) else None
 
     def _is_still(self, name: str) -> bool:

@@ -21,9 +21,12 @@ from meshd.plan.objects import Addr
 from meshd.plan.source_routing import Rule, Way
 
 IFLA_NET_NS_FD = 28
-KERNEL_METRICS = {socket.AF_INET: 0, socket.AF_INET6: 1024}  # default for a route added without a metric
+# The metric that the kernel gives to a route that is added without one, by address family.
+KERNEL_METRICS = {socket.AF_INET: 0, socket.AF_INET6: 1024}
 
-_STEP = struct.Struct(">HHH")  # an encoded Step's header: index_at, namespace_at, length of ``what``
+# The header of an encoded Step: the offsets at which to insert the ifindex and the namespace's descriptor,
+# and the length of the error text.
+_STEP = struct.Struct(">HHH")
 _INDEX_OF_LINK = frames.HEADER_BYTES + 4  # offset of the ifindex in ifinfomsg and ifaddrmsg
 
 
@@ -31,16 +34,18 @@ class Step(NamedTuple):
     """One netlink message that the caller (the CNI executable or `meshctl attach`) must send."""
 
     inside: bool  # send the message in the container's namespace, not in the host's
-    what: str  # the error text to report if the step fails
-    # The netlink request. An empty one tells the caller to set a sysctl on the interface instead. If the step
-    # is required, the sysctl enables IPv6, which container runtimes disable. If it is ``optional``, the
-    # sysctl makes the kernel announce the interface's addresses to the LAN.
+    what: str  # the error text to report if sending this message fails
+    # The netlink request. If it is empty, the sender sets a sysctl on the interface instead, and ``optional``
+    # selects which sysctl. With ``optional`` false, the sysctl enables IPv6, which container runtimes
+    # disable. With ``optional`` true, it makes the kernel announce the interface's addresses to the LAN.
     message: bytes
-    # Where in ``message`` the caller inserts the ifindex that an earlier step has looked up; 0 for nowhere.
+    # The offset in ``message`` at which the sender writes the ifindex that an earlier lookup returned, or 0
+    # if the message needs no ifindex.
     index_at: int = 0
-    # The offset in ``message`` at which the caller writes the namespace's file descriptor; 0 for none.
+    # The offset in ``message`` at which the sender writes the file descriptor of the container's namespace,
+    # or 0 if the message needs none.
     namespace_at: int = 0
-    optional: bool = False  # a failure is ignored
+    optional: bool = False  # if true, the sender ignores a failure of this step
 
     def record(self) -> tuple[bytes, bytes]:
         """Encode the step as (kind, data) for the process that runs it (cli/meshcni/plugin.py, plumb)."""
@@ -76,8 +81,8 @@ class ContainerState(NamedTuple):
     up: bool
     # The addresses of the interface being attached, as (packed address, prefix length).
     addresses: frozenset[tuple[bytes, int]]
-    defaults: tuple[Default, ...]  # all default routes in the main table
-    interfaces: Mapping[bytes, int]  # maps every packed address in the namespace to its ifindex
+    defaults: tuple[Default, ...]  # all default routes in the container's main routing table
+    interfaces: Mapping[bytes, int]  # maps each packed address in the container to its interface's ifindex
 
 
 def parse_route(destination: str, gateway: str | None, metric: int | None = None) -> Route:
@@ -92,7 +97,11 @@ def parse_route(destination: str, gateway: str | None, metric: int | None = None
 
 
 def seen(link: bytes, addrs: bytes, routes: bytes) -> ContainerState:
-    """Parse the answer to a link lookup (empty if the link is missing), and the address and route dumps."""
+    """Parse the raw netlink answers that were collected inside a container.
+
+    ``link`` answers the lookup of the interface being attached, and is empty if that interface is missing.
+    ``addrs`` and ``routes`` are dumps.
+    """
     index, mac, up = 0, b"", False
     for head, found in frames.parse([link], RTM_NEWLINK, linkdump.IFINFOMSG):
         index, mac, up = head[2], found.get(IFLA_ADDRESS, b""), bool(head[3] & IFF_UP)
@@ -115,10 +124,11 @@ def plumb(
     *,
     moved: bool,
 ) -> list[Step]:
-    """Return the steps that move the link ``made`` into the container as ``ifname``, and configure it.
+    """Return the netlink steps that move a new interface into its container and configure it.
 
-    The move is skipped if the link was already ``moved``. ``mtu`` is in bytes, and ``addrs`` holds (packed
-    address, prefix length) pairs. Each step can safely be repeated.
+    ``made`` is the interface's name on the host, and ``ifname`` its name in the container. If ``moved`` is
+    true, the interface is already in the container. ``mtu`` is in bytes, and ``addrs`` holds (packed address,
+    prefix length) pairs. Each step can safely be repeated.
     """
     steps: list[Step] = []
     if not moved:
@@ -162,7 +172,10 @@ def shape(host_if: str, ifname: str, ingress: tuple[int, int], egress: tuple[int
 
 
 def _link(flags: int, more: bytes) -> bytes:
-    """Pack an RTM_NEWLINK request. Its ifindex is filled in later, unless ``more`` names the device."""
+    """Pack an RTM_NEWLINK request with the attributes ``more``.
+
+    Unless those attributes name the device, the sending process must insert the ifindex.
+    """
     return frames.request(RTM_NEWLINK, frames.ACK, linkdump.IFINFOMSG.pack(0, 0, 0, flags, flags) + more)
 
 
@@ -184,8 +197,8 @@ def ways_out(
 ) -> list[Step]:
     """Return the steps that set up source routing for the endpoint's addresses (plan/source_routing.py).
 
-    The steps are needed only if the container can send through several interfaces; ``always`` forces them.
-    ``routes`` are the routes that the new interface is about to get.
+    No steps are needed if the container sends everything through this interface. If ``always`` is true, the
+    steps are returned even then. ``routes`` are the routes that the new interface is about to get.
     """
     steps: list[Step] = []
     for version in (4, 6):
@@ -234,7 +247,7 @@ def _way(way: Way, ifname: str, there: ContainerState) -> Iterator[Step]:
 
 
 def pack_rule(kind: int, version: int, rule: Rule) -> bytes:
-    """Pack a request that adds a rule (RTM_NEWRULE) or deletes it (RTM_DELRULE)."""
+    """Pack a request that adds (RTM_NEWRULE) or deletes (RTM_DELRULE) a policy routing rule."""
     family = socket.AF_INET if version == 4 else socket.AF_INET6
     source = ipaddress.ip_address(rule.source).packed if rule.source else b""
     resolver = ipaddress.ip_address(rule.resolver).packed if rule.resolver else b""

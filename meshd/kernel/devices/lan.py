@@ -16,7 +16,9 @@ from meshd.plan import names
 from meshd.plan.host.parents import Parent, Upper, missing_feature
 from meshd.plan.objects import Addr
 
-LINK_LOCAL_S = 60  # lifetime of a temporary link-local address, in case the daemon dies before removing it
+# The lifetime of a link-local address that meshd adds temporarily. It makes the address expire if the daemon
+# dies before removing it.
+LINK_LOCAL_S = 60
 VLAN_HINTS = {
     errno.EEXIST: "this VLAN is in use in another network namespace: move it back, or use another VLAN",
     errno.EOPNOTSUPP: (
@@ -45,7 +47,10 @@ class Lan:
         self._container_devices = container_devices
 
     def parent(self, name: str | None) -> Parent:
-        """Read the interface ``name``; None means the default route's. Raises Unavailable, KernelError."""
+        """Read the interface ``name`` or, if ``name`` is None, the interface of the default route.
+
+        Raises Unavailable, KernelError.
+        """
         return parents.read_parent(self._netlink, name)
 
     def supports(self, kind: str) -> bool:
@@ -53,7 +58,7 @@ class Lan:
         return supported.supports(self._netlink, kind)
 
     def make_container_device(self, device: ContainerDevice) -> None:
-        """Create an endpoint's device, and leave it down.
+        """Create an endpoint's macvlan or ipvlan device, and leave it down.
 
         Raises Unavailable if the kernel lacks the feature, or KernelError. A failure leaves no device behind.
         """
@@ -89,7 +94,7 @@ class Lan:
         return uppers.ipvlan_on(self._netlink, parent)
 
     def dependent(self, index: int) -> Upper | None:
-        """Return a device that is stacked on the interface ``index``, if any. Raises KernelError."""
+        """Return any device stacked on the ifindex ``index``, such as a VLAN, or None. Raises KernelError."""
         return uppers.dependent(self._netlink, index)
 
     def add_link_local(self, index: int, ip: bytes) -> None:
@@ -103,7 +108,7 @@ class Lan:
     def make_vlan(self, name: str, parent: int, number: int, alias: str) -> int:
         """Create a VLAN sub-interface, set it up, and return its ifindex.
 
-        Raises the same errors as ``make_container_device``.
+        Raises Unavailable if the kernel lacks VLAN support, and KernelError for other failures.
         """
         parents.check_new_vlan(self._netlink, name, parent, number)
         try:
@@ -113,7 +118,10 @@ class Lan:
             raise KernelError(f"vlan device {name}", hint, errno=error.errno, words=error.words) from None
 
     def vlans(self, mark: str) -> dict[str, str]:
-        """Map the names of our VLAN devices to their aliases. ``mark`` identifies this cluster's aliases."""
+        """Map the names of our VLAN devices to their aliases.
+
+        ``mark`` is the string that identifies this cluster in device aliases.
+        """
         return {
             seen.name: seen.alias
             for seen in linkdump.read(self._netlink)
@@ -128,11 +136,11 @@ class Lan:
         return conflict.ask(self._netlink, index, ips)
 
     def answers(self, index: int, ips: Sequence[bytes]) -> dict[bytes, bytes]:
-        """Map each packed address that has answered so far to its 6-byte MAC. Raises KernelError."""
+        """Map each probed address that has answered ARP or NDP so far to its MAC. Raises KernelError."""
         return conflict.answers(self._netlink, index, ips)
 
     def forget(self, index: int, ips: Sequence[bytes]) -> None:
-        """Delete the neighbour entries that ``ask`` created. Raises KernelError."""
+        """Delete the neighbour entries that probing for address conflicts created. Raises KernelError."""
         conflict.forget(self._netlink, index, ips)
 
     def _make(self, name: str, kind: str, new: bytes, alias: str, *, up: bool) -> int:
@@ -142,7 +150,7 @@ class Lan:
         self._container_devices.expected()
         answers = self._netlink.transact(messages)
         if answers[2] is not None and answers[2].errno in (errno.EAFNOSUPPORT, errno.EOPNOTSUPP):
-            answers[2] = None  # a kernel without IPv6
+            answers[2] = None  # this kernel has no IPv6, so ignore its refusal of the IPv6 setting
         refused = failures.first(answers)
         if refused is None:
             (found,) = self._netlink.get([linkdump.get_request(name)])

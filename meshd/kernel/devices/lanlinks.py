@@ -32,7 +32,10 @@ def vlan_id(seen: linkdump.LinkInfo) -> int | None:
 
 
 def settle(name: str, alias: str, *, inet6: bool) -> bytes:
-    """Pack a request that marks a device as ours and, with ``inet6``, disables its link-local address."""
+    """Pack a request that sets the alias that marks a device as ours.
+
+    If ``inet6`` is true, the request also stops the kernel from generating an IPv6 link-local address.
+    """
     return change(named(name) + marked(alias) + (NO_LINK_LOCAL if inet6 else b""))
 
 
@@ -42,5 +45,5 @@ def delete_there(index: int, nsid: int) -> bytes:
 
 
 def get_there(index: int, nsid: int) -> bytes:
-    """Pack a lookup of a device in another namespace or, with ``index`` 0, a request to dump them all."""
+    """Pack a lookup of one device in another namespace. If ``index`` is 0, it asks for all devices there."""
     return change(frames.s32(IFLA_TARGET_NETNSID, nsid), index, kind=linkdump.RTM_GETLINK)

@@ -25,24 +25,31 @@ IFLA_VXLAN_ID, IFLA_VXLAN_LOCAL, IFLA_VXLAN_PORT, IFLA_VXLAN_LOCAL6 = 1, 4, 15, 
 AF_INET, AF_INET6, IFLA_INET_CONF = 2, 10, 1
 IPV4_DEVCONF_ROUTE_LOCALNET = 26  # from linux/ip.h; numbering starts at 1, so its array index is 25
 NARROW = {8: 2, 18: 2, 19: 1}
-"""The IPv4 sysctls that a device gets if Link.narrow is set, as IPV4_DEVCONF_* -> value.
+"""The IPv4 sysctls that limit a device to ARP for its own addresses, as IPV4_DEVCONF_* -> value.
 
-rp_filter is loose, because a reply may arrive on a different device than its request left by. arp_announce
-and arp_ignore stop Linux from answering ARP on every device for all of the host's addresses.
+They make rp_filter loose, because a reply may arrive on another device than the one that sent the request.
+They also set arp_announce and arp_ignore, so that Linux does not answer ARP for all of the host's addresses
+on this device.
 """
 
 ACCEPT_LOCAL = {8: 2, 23: 1}
-"""The sysctls for a device with Link.accept_local: accept_local, and the loose rp_filter that it needs."""
+"""The sysctls that let a device accept packets whose source is one of the host's addresses.
 
-QUIET = {6: 0}  # sets the sysctl send_redirects (number 6) to 0, on devices that have Link.quiet
+They turn on accept_local (number 23), and the loose rp_filter (number 8) that accept_local needs.
+"""
 
-NETFILTER_FLAGS = (36, 37)  # for Link.netfilter: IFLA_BR_NF_CALL_IPTABLES and IFLA_BR_NF_CALL_IP6TABLES
+QUIET = {6: 0}  # the IPv4 sysctl that stops a device from sending ICMP redirects: send_redirects = 0
+
+# The attributes that make a bridge pass its packets through netfilter: IFLA_BR_NF_CALL_IPTABLES and
+# IFLA_BR_NF_CALL_IP6TABLES.
+NETFILTER_FLAGS = (36, 37)
 
 OUR_KINDS = ("bridge", "vxlan", "veth", "macvlan", "ipvlan")
 
 _U16 = struct.Struct("=H")
 _S32 = struct.Struct("=i")
-# The value of LinkInfo.nsid if the device's peer is in this namespace. The kernel uses -1 for "no nsid".
+# The namespace id that we report if a device's veth peer or parent is in the same namespace as the device. It
+# is not -1, because the kernel uses -1 for a namespace without an id.
 NOT_ELSEWHERE = -2
 IFINFOMSG = struct.Struct("=BxHiII")  # family, device type, ifindex, flags, change
 _BODY = frames.HEADER_BYTES + IFINFOMSG.size
@@ -73,7 +80,9 @@ class LinkInfo(NamedTuple):
     mac: bytes
     master: int  # the ifindex of the device's bridge or bond, or 0
     peer: int  # the ifindex of the device's veth peer or its parent (IFLA_LINK), or 0
-    nsid: int  # the id of the namespace that ``peer`` is in, or NOT_ELSEWHERE for this namespace
+    # The id of the namespace that holds the device's veth peer or parent, or NOT_ELSEWHERE if that is the
+    # device's own namespace.
+    nsid: int
     inet6: bool  # the device has IPv6
     inet: bytes  # the device's IPv4 sysctls (IPV4_DEVCONF_*), as an array of int32
     data: dict[int, bytes]  # the attributes specific to the device's kind (IFLA_INFO_DATA)
@@ -100,7 +109,7 @@ class LinkInfo(NamedTuple):
 
     @property
     def elsewhere(self) -> bool:
-        """Return whether ``peer`` is in another namespace."""
+        """Return whether the device's veth peer or parent is in another namespace."""
         return self.nsid != NOT_ELSEWHERE
 
     @property
@@ -118,7 +127,10 @@ class LinkInfo(NamedTuple):
 
 
 def dump_request(kind: str = "") -> bytes:
-    """Pack the dump request for the devices of a kind, or for all. Old kernels always answer with all."""
+    """Pack a dump request for the devices of one kind, or for all devices if ``kind`` is "".
+
+    Old kernels ignore the kind, and answer with all devices.
+    """
     info = frames.attribute(IFLA_LINKINFO, frames.string(IFLA_INFO_KIND, kind)) if kind else b""
     return frames.request(RTM_GETLINK, 0, IFINFOMSG.pack(0, 0, 0, 0, 0) + _NO_STATS + info)
 
@@ -191,8 +203,9 @@ _parse_again = functools.lru_cache(DEVICES_KEPT)(parse_body)
 def read(link: netlink.Netlink, request: bytes = b"") -> list[LinkInfo]:
     """Read all devices, or those that a dump ``request`` selects. Raises KernelError.
 
-    The result may include a device that has just been deleted. Interrupted dumps are accepted, because on a
-    host that constantly starts and stops containers every dump is interrupted.
+    The result may include a device that has just been deleted. That is because a dump is accepted even if a
+    concurrent change interrupted it: on a host that constantly starts and stops containers, every dump is
+    interrupted.
     """
     chunks = link.dump(request or dump_request(), settled=False)
     found = map(_parse_again, frames.messages(chunks, RTM_NEWLINK))
@@ -200,7 +213,7 @@ def read(link: netlink.Netlink, request: bytes = b"") -> list[LinkInfo]:
 
 
 def alias_bytes(head: str) -> bytes:
-    """Return bytes to search for in a raw link message, to test whether its alias starts with ``head``."""
+    """Return the bytes that a raw link message contains if the device's alias starts with ``head``."""
     return _U16.pack(IFLA_IFALIAS) + head.encode()
 
 
@@ -211,23 +224,24 @@ def parse_port(chunk: bytes, start: int, end: int) -> tuple[int, dict[int, bytes
 
 
 def marked(seen: LinkInfo) -> bool:
-    """Return whether a device carries the mark of any meshd cluster."""
+    """Return whether a device's alias shows that meshd created it, for any cluster."""
     return seen.alias.startswith(f"{names.MARK}:")
 
 
 def to_container_device(seen: LinkInfo, mark: str) -> Link | None:
     """Convert an endpoint's macvlan or ipvlan device into a Link. Return None for any other device.
 
-    The endpoint is identified by the mark in the alias, because the container may rename the device.
+    The endpoint is identified by the device's alias, because the container may rename the device. ``mark`` is
+    the string that identifies this cluster in aliases.
     """
     endpoint = names.alias_endpoint(seen.alias, mark) if seen.kind in CONTAINER_DEVICE_KINDS else None
     return container_device(names.container_device(endpoint), seen.kind, seen.alias) if endpoint else None
 
 
 def to_link(seen: LinkInfo, master: str | None, parent: str | None = None) -> Link | None:
-    """Convert a device into a Link, or return None if meshd never creates its kind.
+    """Convert a device into a Link, or return None if meshd never creates devices of that kind.
 
-    ``master`` is the name of its bridge, and ``parent`` the name of a macvlan's or ipvlan's parent.
+    ``master`` is the name of the device's bridge. ``parent`` is the name of a macvlan's or ipvlan's parent.
     """
     if seen.kind not in OUR_KINDS:
         return None
@@ -235,8 +249,8 @@ def to_link(seen: LinkInfo, master: str | None, parent: str | None = None) -> Li
     if seen.port is not None:
         flags = {field: frames.number(seen.port.get(at)) == 1 for field, at in PORT_FLAGS.items()}
         if PORT_FLAGS["locked"] not in seen.port:  # before Linux 5.18
-            # This kernel has no "locked" port flag. Report the value that we want, or the reconciler would
-            # try to set it for ever.
+            # This kernel has no "locked" flag for bridge ports. Report the desired value, because the
+            # reconciler would otherwise keep trying to set the flag.
             flags["locked"] = seen.kind == "vxlan"
         port = Port(**flags)
     return Link(

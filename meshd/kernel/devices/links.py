@@ -52,7 +52,7 @@ class Links:
     def indices(self, wanted: Sequence[str], there: Set[str] = frozenset()) -> dict[str, int]:
         """Return the ifindex of each of these devices that exists.
 
-        ``there`` names devices that are known to exist, which allows a cheaper lookup.
+        ``there`` names devices that are known to exist. Those are looked up by a cheaper method.
         """
         found = {name: self._netlink.index_of(name) for name in wanted if name in there}
         known = {name: index for name, index in found.items() if index is not None}
@@ -60,7 +60,9 @@ class Links:
         return known | {name: linkdump.index_of(answer) for name, answer in self._ask(unsure).items()}
 
     def passes(self, port: str, bridge: str) -> bool:
-        """Return whether a bridge and its port are ready to forward frames; True if there is no such port.
+        """Return whether a bridge and its port are ready to forward frames.
+
+        The result is also True if ``port`` is missing or is not a bridge port.
 
         After a port gains its carrier, the kernel drops all frames until a work queue has handled the change
         (net/core/link_watch.c). Since Linux 6.8, looking up the device, as this method does, runs that work
@@ -71,14 +73,14 @@ class Links:
         if as_port is None:
             return True
         if not found[port].flags & linkdump.IFF_LOWER_UP:
-            return False  # the carrier is missing; a new port can report "forwarding" even then
+            return False  # the port has no carrier yet, although a new port may already report "forwarding"
         state = frames.number(as_port.get(linkdump.IFLA_BRPORT_STATE))
         return state == linkdump.BR_STATE_FORWARDING and bridge in found and found[bridge].running
 
     def ensure(
         self, links: Sequence[Link], peers: Mapping[str, PeerSpec] | None = None
     ) -> list[KernelError | None]:
-        """Create each device or adjust the existing one, and return each one's error or None.
+        """Create each device, or adjust it if it exists. Return an error or None for each device.
 
         ``peers`` describes the container ends of veth pairs that may be created, keyed by the host end's
         name. A new device that cannot be fully configured is deleted.
@@ -112,7 +114,10 @@ class Links:
         return outcome
 
     def _delete_numbered(self, indices: Sequence[int]) -> list[KernelError | None]:
-        """Delete devices by ifindex in groups. If a group fails, retry one by one to get each error."""
+        """Delete devices by ifindex, several per request.
+
+        If a request fails, its devices are deleted one by one, to find out each device's error.
+        """
         answers: list[KernelError | None] = []
         for start in range(0, len(indices), LINKS_DELETED_TOGETHER):
             some = indices[start : start + LINKS_DELETED_TOGETHER]
@@ -130,7 +135,10 @@ class Links:
         return answers
 
     def rename(self, old: str, new: str) -> KernelError | None:
-        """Rename a device, keeping its addresses and entries. Before Linux 6.2 it must briefly go down."""
+        """Rename a device, keeping its addresses and its FDB and neighbour entries.
+
+        Before Linux 6.2, the device has to be set down briefly for that.
+        """
         found = self._get([old, new])
         if old not in found:
             return failures.no_device(old)
@@ -156,7 +164,8 @@ class Links:
         """
         found = self._get([link.name for link in links] + [link.parent for link in links if link.parent])
         masters = {name: self._netlink.index_of(name) for name in {link.master for link in links} if name}
-        todo: list[tuple[Link, int, list[bytes]]] = []  # each device, its master's ifindex and its requests
+        # For each device to write: the device, its bridge's ifindex, and its netlink requests.
+        todo: list[tuple[Link, int, list[bytes]]] = []
         for link in links:
             seen, parent = found.get(link.name), found.get(link.parent or "")
             master, spec = masters.get(link.master or "") or 0, None if seen else peers.get(link.name)
@@ -211,7 +220,7 @@ class Links:
         return linkwrite.create(link, master, inet6=self._inet6, parent=parent)
 
     def _made(self, name: str, answers: Sequence[KernelError | None]) -> KernelError | None:
-        """If any request that sets up a new device failed, delete the device and return the error."""
+        """Return the first error in setting up a new device, or None. After an error, delete the device."""
         refused = failures.first(answers)
         if refused is None:
             return None
@@ -235,10 +244,10 @@ class Links:
 
 
 def _sends(devices: Iterable[list[bytes]]) -> Iterator[list[bytes]]:
-    """Group requests into batches of one send each, never splitting the requests of one device.
+    """Group netlink requests into batches, keeping all requests for one device in the same batch.
 
-    The kernel completes a send even if the daemon is killed. So a device is never created without also
-    getting the alias that marks it as ours.
+    Each batch is one system call, which the kernel completes even if the daemon is killed. So a device is
+    never created without also getting the alias that marks it as ours.
     """
     send, size = list[bytes](), 0
     for requests in devices:

@@ -39,12 +39,12 @@ NO_LINK_LOCAL = frames.attribute(
 def create(link: Link, master: int, *, inet6: bool, df: bool = True, parent: int = 0) -> list[bytes]:
     """Pack the requests that create a device, configure it and set it up.
 
-    ``master`` is its bridge's ifindex or 0, and ``parent`` is the ifindex of a macvlan's parent. ``inet6``
-    says whether the kernel has IPv6. ``df`` sets the don't-fragment bit on VXLAN packets.
+    ``master`` is the ifindex of the device's bridge, or 0. ``parent`` is the ifindex of a macvlan's parent.
+    ``inet6`` says whether the kernel has IPv6. ``df`` sets the don't-fragment bit on VXLAN packets.
     """
     # A bridge copies its ports' MTU until its own MTU has been changed once (net/bridge/br_if.c,
-    # br_mtu_auto_adjust). So create it with an MTU that is off by one, and then set the right one. At IPv6's
-    # minimum MTU, add one instead of subtracting, which would disable IPv6.
+    # br_mtu_auto_adjust). So create the bridge with an MTU that is one too low, and then set the right value.
+    # If the MTU is IPv6's minimum, start one too high instead, because a lower MTU would disable IPv6.
     mtu = link.mtu
     if link.kind == "bridge" and mtu:
         mtu += 1 if mtu == MTU_MIN_V6 else -1
@@ -58,9 +58,10 @@ def create(link: Link, master: int, *, inet6: bool, df: bool = True, parent: int
 def create_pair(
     link: Link, master: int, peer: str, peer_mac: bytes, peer_mtu: int, pid: int = 0, *, inet6: bool
 ) -> list[bytes]:
-    """Pack the requests that create a veth pair and configure one end. The peer stays down.
+    """Pack the requests that create a veth pair and configure the end ``link``. The other end stays down.
 
-    With ``pid``, the peer is created in that process's namespace, which is ten times as fast as moving it.
+    If ``pid`` is given, the other end (``peer``) is created in that process's namespace. That is ten times as
+    fast as moving it there afterwards.
     """
     other = named(peer) + sized(peer_mtu)
     if pid:
@@ -109,8 +110,8 @@ def adjust(link: Link, seen: linkdump.LinkInfo, master: int, *, inet6: bool) -> 
         first += frames.attribute(linkdump.IFLA_LINKINFO, _info("vxlan", _local(link.vxlan)))
     messages = [change(first, seen.ifindex)] if first else []
     if inet6 and not seen.inet6 and link.mtu >= MTU_MIN_V6:
-        # Raising the MTU to 1,280 or more re-enables IPv6. Set the device down for that, or the kernel would
-        # give it a link-local address.
+        # Raising the MTU to 1,280 or more re-enables IPv6. Set the device down in the same request, because
+        # the kernel would otherwise give the device a link-local address.
         messages.append(change(sized(link.mtu), seen.ifindex, up=False))
     messages += _settle(link, seen.ifindex, inet6 and (seen.inet6 or link.mtu > 0))
     if link.localnet != seen.localnet:
@@ -133,7 +134,7 @@ def change(
 ) -> bytes:
     """Pack a request for the ifindex ``index`` or, if that is 0, for the device named in ``attributes``.
 
-    If ``up`` is None, that flag is left unchanged.
+    ``up`` sets the device up or down. If ``up`` is None, the device stays as it is.
     """
     head = linkdump.IFINFOMSG.pack(0, 0, index, int(up or False), int(up is not None))
     return frames.request(kind, flags, head + attributes)
@@ -147,8 +148,8 @@ def delete(name: str = "", index: int = 0) -> bytes:
 def in_group(group: int) -> bytes:
     """Encode a device group number, by which several devices can be deleted together.
 
-    Deleting a device is slow because the kernel waits until it is no longer in use. When one request deletes
-    a whole group, the kernel waits only once.
+    Deleting a device is slow, because the kernel waits until nothing uses the device. When one request
+    deletes a whole group, the kernel waits only once.
     """
     return frames.u32(IFLA_GROUP, group)
 
@@ -176,7 +177,10 @@ def in_mode(kind: str, mode: str) -> bytes:
 
 
 def _settle(link: Link, index: int, inet6: bool) -> list[bytes]:
-    """Pack the requests that configure a device and set it up, by ``index`` or, if that is 0, by name."""
+    """Pack the requests that configure a device and set it up.
+
+    The requests identify the device by the ifindex ``index``, or by name if ``index`` is 0.
+    """
     name = b"" if index else named(link.name)
     inet6 = inet6 and (not link.mtu or link.mtu >= MTU_MIN_V6)
     more = (sized(link.mtu) if link.mtu else b"") + marked(link.alias) + (NO_LINK_LOCAL if inet6 else b"")
@@ -195,7 +199,11 @@ def _settle(link: Link, index: int, inet6: bool) -> list[bytes]:
 
 
 def _bridge(*, netfilter: bool) -> bytes:
-    """Pack a bridge's own settings. Without ``netfilter``, the netfilter flags are left unchanged."""
+    """Pack a bridge's settings: no STP and no multicast snooping.
+
+    If ``netfilter`` is true, bridged packets also go through netfilter. Otherwise that setting is left as it
+    is.
+    """
     data = _NO_STP_OR_SNOOPING
     if netfilter:
         data += b"".join(frames.attribute(flag, b"\1") for flag in linkdump.NETFILTER_FLAGS)
@@ -216,8 +224,8 @@ def _inet(name: str, knobs: Mapping[int, int]) -> bytes:
 
 def _data(link: Link, df: bool) -> bytes:
     if link.kind == "bridge":
-        # Turn off the default VLAN, which makes the kernel store every FDB entry twice. A LAN bridge keeps
-        # the default VLAN, because the operator may need it.
+        # With a default VLAN, the kernel stores every FDB entry twice, so turn the default VLAN off. A bridge
+        # with the host's NICs as ports keeps it, because the operator may need it.
         no_vlan = frames.attribute(IFLA_BR_VLAN_DEFAULT_PVID, bytes(2))
         return _NO_STP_OR_SNOOPING + (b"" if names.is_lan_bridge(link.alias) else no_vlan)
     if link.mode is not None:

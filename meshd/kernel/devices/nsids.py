@@ -19,12 +19,15 @@ _S32 = struct.Struct("=i")
 
 
 def known(link: netlink.Netlink) -> list[int]:
-    """Return the ids of all network namespaces that this one has an id for. Raises KernelError."""
+    """Return every namespace id (nsid) that our network namespace has assigned. Raises KernelError."""
     return [nsid for nsid in _ids(link.dump(_request(RTM_GETNSID))) if nsid >= 0]
 
 
 def devices(link: netlink.Netlink, nsid: int) -> list[linkdump.LinkInfo]:
-    """Read a namespace's devices. Return [] if it was just destroyed or is in another user namespace."""
+    """Read the devices of another namespace.
+
+    Return [] if that namespace was just destroyed, or belongs to another user namespace.
+    """
     try:
         return linkdump.read(link, lanlinks.get_there(0, nsid))
     except KernelError:
@@ -34,7 +37,8 @@ def devices(link: netlink.Netlink, nsid: int) -> list[linkdump.LinkInfo]:
 def own(link: netlink.Netlink) -> int:
     """Return the nsid by which this namespace refers to itself.
 
-    The kernel assigns it when we first dump another namespace's device that is linked to one of ours.
+    The kernel assigns this id the first time that we dump a device in another namespace whose veth peer or
+    parent is in our namespace.
     """
     with link.namespace() as fd:
         return _get(link, frames.s32(NETNSA_FD, fd))

@@ -21,8 +21,8 @@ IFF_PROMISC = 0x100
 def read_parent(link: netlink.Netlink, name: str | None) -> Parent:
     """Read the named device or, if ``name`` is None, the device of the default route.
 
-    IPv4 is preferred to IPv6, and then the lowest metric. Raises KernelError, or Unavailable if there is no
-    default route.
+    Among several default routes, IPv4 is preferred to IPv6, and then the lowest metric wins. Raises
+    KernelError, or Unavailable if there is no default route.
     """
     devices = {seen.ifindex: seen for seen in linkdump.read(link)}
     if name is None:
@@ -64,7 +64,7 @@ def _find(devices: Collection[linkdump.LinkInfo], name: str) -> linkdump.LinkInf
 
 
 def check_new_vlan(link: netlink.Netlink, name: str, parent: int, number: int) -> None:
-    """Raise Conflict if VLAN ``number`` already has a device on ``parent``, or on its bridge or bond."""
+    """Raise Conflict if VLAN ``number`` already has a device on ``parent`` or on its bridge or bond."""
     devices = linkdump.read(link)
     if other := _vlan_on(devices, parent, number):
         what = f"parent {name} exists on this host as {other.name}; nothing was changed"
@@ -84,8 +84,9 @@ def _vlan_on(devices: Collection[linkdump.LinkInfo], lower: int, number: int) ->
 def _solicits(held: Sequence[addresses.AddressInfo]) -> Literal["yes", "soon", "no"]:
     """Return whether the kernel can send neighbour solicitations from a device with these addresses.
 
-    It needs a link-local address that has passed duplicate address detection, and silently sends nothing
-    without one (net/ipv6/ndisc.c, ndisc_send_ns).
+    The device needs a link-local address that has passed duplicate address detection. Without one, the kernel
+    silently sends nothing (net/ipv6/ndisc.c, ndisc_send_ns). The answer is "soon" while the detection is
+    running.
     """
     flags = [one.flags for one in held if len(one.ip) == 16 and one.scope == addresses.SCOPE_LINK]
     if any(not each & addresses.IFA_F_UNSURE for each in flags):

@@ -1,4 +1,4 @@
-"""Reads an endpoint's interface inside its container by nsid, without entering it (see containers.py)."""
+"""Reads an endpoint's interface inside its container, without entering the container (see containers.py)."""
 
 from meshd.errors import KernelError
 from meshd.kernel.devices import lanlinks, linkdump

@@ -32,12 +32,14 @@ BRIDGE_V6_SETTLE_STEP_S = 0.001
 
 _THERE = (errno.EEXIST,)
 _AWAY = (errno.ENOENT, errno.ESRCH, errno.EADDRNOTAVAIL, errno.ENODEV)
-_ANY = (*range(1, 134),)  # every Linux errno, for steps whose failure is harmless
-_LINK_STEPS, _LINK_STEPS_BYTES = 4, 1024  # the room in a batch for changing the NIC and the bridge
+_ANY = (*range(1, 134),)  # every Linux errno, as the errors to ignore for a request that may fail
+# The number of requests, and of bytes, to reserve in a netlink batch for changing the NIC and the bridge
+# themselves.
+_LINK_STEPS, _LINK_STEPS_BYTES = 4, 1024
 _NAMED_MAX = 4  # an error message lists at most this many addresses and routes
 
 _Step = tuple[bytes, tuple[int, ...], str]
-"""A request, the errnos that mean that there was nothing to do, and a description for error messages."""
+"""One step of moving a NIC: (netlink request, errnos to ignore, description for error messages)."""
 
 
 def join(
@@ -92,7 +94,7 @@ def leave(
     lost: Sequence[ConfigItem] = (),
     source: Device | None = None,
 ) -> list[KernelError]:
-    """Remove a NIC from a bridge, and return the errors of any refused steps. All other steps are done.
+    """Remove a NIC from a bridge. If the kernel refuses a step, continue, and return the errors at the end.
 
     The addresses and routes in ``moving`` move from the bridge to the NIC. Those in ``lost`` have disappeared
     from both devices, and are restored on the NIC. ``source`` is the name and ifindex that the NIC had when
@@ -117,13 +119,16 @@ def leave(
 
 
 def _start(bridge: Device, queue: int) -> list[_Step]:
-    """Return steps that activate a bridge at once, by changing its txqueuelen and changing it back."""
+    """Return steps that activate a bridge at once, by raising its txqueuelen and then restoring it."""
     lengths = (queue + 1, queue)
     return [_link(bridge, f"{bridge.name}'s queue", frames.u32(IFLA_TXQLEN, length)) for length in lengths]
 
 
 def _warm(link: netlink.Netlink, source: Device, target: Device, used: int) -> list[_Step]:
-    """Return steps that copy learned neighbours from ``source`` to ``target``, as many as fit the batch."""
+    """Return steps that copy learned neighbour entries from ``source`` to ``target``.
+
+    Only as many are copied as fit into a netlink batch that already has ``used`` requests.
+    """
     known = configuration.neighbours(link, source.number)[: max(0, config.NETLINK_BATCH - used)]
     return [(message, _ANY, "neighbours") for message in configuration.put(known, source, target)]
 
@@ -140,7 +145,7 @@ def _wait_for(link: netlink.Netlink, things: Sequence[ConfigItem], device: Devic
 
 
 def fits(things: Iterable[ConfigItem]) -> bool:
-    """Return whether all requests that move these items to another device fit into one netlink batch."""
+    """Return whether one netlink batch can hold all requests that move ``things`` to another device."""
     sizes = [2 * len(configuration.pack([thing])) + frames.HEADER_BYTES for thing in things]
     count, size = 2 * len(sizes) + _LINK_STEPS, sum(sizes) + _LINK_STEPS_BYTES
     return count <= config.NETLINK_BATCH and size <= config.NETLINK_BATCH_BYTES

@@ -7,7 +7,7 @@ import struct
 
 from meshd.kernel.netlink import frames
 
-SHAPING_BURST_S = 0.01  # the default burst is this many seconds' worth of the rate
+SHAPING_BURST_S = 0.01  # by default, the burst is the amount of data that the rate allows in this time
 SHAPING_LATENCY_S = 0.025  # packets that would queue for longer are dropped
 
 RTM_NEWQDISC, TC_H_ROOT = 36, 0xFFFFFFFF
@@ -15,7 +15,7 @@ TCA_KIND, TCA_OPTIONS = 1, 2
 TCA_TBF_PARMS, TCA_TBF_RATE64, TCA_TBF_BURST = 1, 4, 6
 LINKLAYER_ETHERNET = 1
 INDEX_AT = frames.HEADER_BYTES + 4
-"""The offset at which the caller inserts the ifindex."""
+"""The offset in the packed request at which the caller inserts the ifindex."""
 # The minimum burst. GSO packets can be this large, and a packet that exceeds the burst is never sent.
 MTU_BYTES = 65535
 U32_MAX = 2**32 - 1
@@ -28,7 +28,8 @@ _QOPT = struct.Struct("=12s12sIII")  # rate, peak rate, limit (bytes), buffer, m
 def limit(bits_per_second: int, burst_bits: int) -> bytes:
     """Pack a request that limits a device's transmit rate, replacing any existing limit.
 
-    If ``burst_bits`` is 0, the burst is SHAPING_BURST_S of the rate. It always holds at least one packet.
+    If ``burst_bits`` is 0, the burst is the data that the rate allows in SHAPING_BURST_S. The burst is always
+    large enough for one packet.
     """
     rate = max(1, bits_per_second // 8)
     burst = min(max(burst_bits // 8 or int(rate * SHAPING_BURST_S), MTU_BYTES), U32_MAX)

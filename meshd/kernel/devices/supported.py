@@ -15,9 +15,9 @@ KINDS = {
 """Maps each device kind to the feature that needs it."""
 
 IMPOSSIBLE_MTU = 2**32 - 1
-"""An MTU that is invalid for every kind, so the probe never creates a device.
+"""An invalid MTU, used in a trial request that tests for a device kind without creating a device.
 
-The kernel checks it only after looking up the kind and loading its module (net/core/rtnetlink.c,
+The kernel checks the MTU only after looking up the kind and loading the kind's module (net/core/rtnetlink.c,
 rtnl_newlink, rtnl_create_link).
 """
 

@@ -19,7 +19,8 @@ from meshd.plan.host.parents import Upper
 
 IPVLANS = ("ipvlan", "ipvtap")
 MACVLANS = ("macvlan", "macvtap")
-STACKED = (*IPVLANS, *MACVLANS, "vlan", "macsec")  # kinds whose IFLA_LINK is their lower device
+# device kinds that are stacked on the device that their IFLA_LINK names
+STACKED = (*IPVLANS, *MACVLANS, "vlan", "macsec")
 IFLA_VXLAN_LINK = 3
 
 # Used to test whether the kernel would create a device, without creating it. The kernel rejects this name
@@ -43,14 +44,15 @@ def ipvlan_on(link: netlink.Netlink, index: int) -> Upper | None:
     parent = linkdump.get(link, "", index)
     if parent is None:
         return None
-    if parent.kind in IPVLANS:  # a new ipvlan would go on the same NIC as this ipvlan
+    if parent.kind in IPVLANS:  # the kernel would put a new ipvlan on this ipvlan's NIC
         return Upper(parent.kind, parent.name, parent.mode)
     (error,) = link.transact(
         [lanlinks.new_container_device(INVALID_NAME, "macvlan", "bridge", index, 0, None)]
     )
     refusal = error.errno if error else 0
-    # The request above always fails, because of its invalid name. EINVAL means that nothing else was wrong,
-    # so the interface has no ipvlan. On a macvlan this proves nothing: the kernel checks its parent instead.
+    # The trial request for a macvlan always fails, because its name is invalid. EINVAL means that nothing
+    # else was wrong, so the interface has no ipvlan. If the interface is itself a macvlan, EINVAL proves
+    # nothing, because the kernel then checks the macvlan's parent instead.
     if refusal == errno.EINVAL and parent.kind not in MACVLANS:
         return None
     hidden = Upper("ipvlan") if refusal == errno.EBUSY else None

@@ -22,7 +22,7 @@ class ForeignVxlan(NamedTuple):
     vni: int
     port: int
     family: int  # the IP version of the device's socket: 4, 6, or 0 for both
-    external: bool  # the device receives every VNI on its port
+    external: bool  # the device is in "external" mode, and so receives every VNI on its UDP port
 
     def has_port(self, port: int, family: int) -> bool:
         """Return whether the device uses this UDP port in this address family."""
@@ -30,9 +30,9 @@ class ForeignVxlan(NamedTuple):
 
 
 def foreign(link: netlink.Netlink, mark: str) -> list[ForeignVxlan]:
-    """Return the foreign VXLAN devices, sorted by name. Raises KernelError.
+    """Return the VXLAN devices that do not belong to this cluster, sorted by name. Raises KernelError.
 
-    ``mark`` is names.cluster_mark. Another cluster's devices count as foreign.
+    ``mark`` is the string that identifies this cluster in device aliases.
     """
     found, ours = [], linkdump.alias_bytes(names.alias_head(mark))
     chunks = link.dump(linkdump.dump_request("vxlan"), settled=False)

@@ -21,8 +21,8 @@ from meshd.kernel.netlink import frames, netlink
 from meshd.kernel.netlink.frames import attribute, attributes, nested
 from meshd.plan.changes.stale_flows import ConntrackEntry, FlowChanges, Published, is_stale
 
-# If more filtered dumps than this are needed, one unfiltered dump is used instead: each filtered dump walks
-# the whole table (9 ms at 262,144 buckets).
+# The most filtered conntrack dumps to request. If more would be needed, one unfiltered dump is faster,
+# because each filtered dump walks the whole conntrack table (9 ms at 262,144 buckets).
 CONNTRACK_FILTERS_MAX = 8
 # Up to this many connections, one unfiltered dump (2 us per connection) is cheaper than filtered dumps.
 CONNTRACK_ALL_MAX = 10_000
@@ -37,8 +37,13 @@ CTA_PROTO_NUM, CTA_PROTO_SRC_PORT, CTA_PROTO_DST_PORT = 1, 2, 3
 CTA_FILTER_ORIG_FLAGS, CTA_FILTER_REPLY_FLAGS = 1, 2
 FILTER_SRC, FILTER_DST, FILTER_PROTOCOL, FILTER_DST_PORT = 1 << 0, 1 << 1, 1 << 3, 1 << 5
 NEAR_BYTES = {4: 3, 16: 8}
-"""The length in bytes of the prefix to search a dump for, by address length: /24 and /64."""
-MARKS_MAX = 64  # with more addresses and ports to search for, it is faster to parse the whole dump
+"""Maps an address's length to the length of its /24 or /64 prefix, both in bytes.
+
+A conntrack dump is searched for these prefixes instead of for every single address.
+"""
+# The most addresses and ports to search for in the raw bytes of a conntrack dump. With more, parsing the
+# whole dump is faster.
+MARKS_MAX = 64
 CTA_PROTOINFO, CTA_PROTOINFO_TCP, CTA_PROTOINFO_TCP_STATE = 4, 1, 1
 TCP_OPEN = (b"\x02", b"\x03")  # TCP_CONNTRACK_SYN_RECV and TCP_CONNTRACK_ESTABLISHED
 
@@ -49,7 +54,7 @@ _Requests = list[tuple[bytes, Collection[bytes]]]
 class _Entry(NamedTuple):
     tracked: ConntrackEntry
     family: int
-    name: bytes  # the attributes that identify the entry in a delete request
+    name: bytes  # the netlink attributes that identify the conntrack entry in a delete request
     protocol_info: bytes  # the attributes in CTA_PROTOINFO, unparsed
 
 
@@ -85,7 +90,10 @@ class Conntrack:
         )
 
     def forget_udp(self, ports: Set[int], stale: Callable[[ConntrackEntry], bool]) -> int:
-        """Delete the ``stale`` UDP flows to ``ports``, and return their number. Raises KernelError."""
+        """Delete the conntrack entries of UDP flows to ``ports`` for which ``stale`` returns True.
+
+        Return the number of deleted entries. Raises KernelError.
+        """
         if self._count() == 0:
             return 0
         udp = nested(CTA_TUPLE_PROTO, attribute(CTA_PROTO_NUM, bytes((IPPROTO_UDP,))))
@@ -98,7 +106,10 @@ class Conntrack:
         )
 
     def _delete(self, stale: Iterable[_Entry]) -> int:
-        """Delete entries, and return their number. Several dumps may have found the same entry."""
+        """Delete conntrack entries, and return how many there were.
+
+        An entry that is listed twice counts once.
+        """
         families = {entry.name: entry.family for entry in stale}
         deletes = [request(IPCTNL_MSG_CT_DELETE, family, name) for name, family in families.items()]
         failures.check("deleting conntrack entries", self._socket().transact(deletes), {errno.ENOENT})
@@ -132,7 +143,7 @@ class Conntrack:
         return None if said is None else int.from_bytes(said, "big")
 
     def _dump(self, dump: bytes, marks: Collection[bytes]) -> Iterator[_Entry]:
-        """Dump conntrack, and yield the entries of the buffers that contain any byte string in ``marks``."""
+        """Yield conntrack entries, parsing only the buffers that contain a byte string from ``marks``."""
         chunks = netlink.dump_unless(self._socket(), dump, _ABSENT)
         relevant = (chunk for chunk in chunks if any(mark in chunk for mark in marks))
         for (family, _), said in frames.parse(relevant, SUBSYSTEM << 8 | IPCTNL_MSG_CT_NEW, NFGENMSG):
@@ -141,9 +152,10 @@ class Conntrack:
 
 
 def _requests(changed: FlowChanges, count: int | None) -> _Requests:
-    """Return the dump requests that find all possibly stale entries.
+    """Return the dump requests that find all conntrack entries that ``changed`` may have made stale.
 
-    Each comes with byte strings (addresses and ports). Only buffers that contain one of them need parsing.
+    Each request is paired with packed addresses and ports to search for. A buffer of the dump needs parsing
+    only if it contains one of those.
     """
     v4 = sorted(ip for ip in changed.given_up if len(ip) == 4)
     v6 = sorted(changed.given_up - set(v4))
@@ -171,7 +183,7 @@ def _asked(tracked: ConntrackEntry) -> tuple[int, int]:
 
 
 def _few(marks: Collection[bytes]) -> Collection[bytes]:
-    """Return the byte strings to search a dump for. If there are too many, return one that matches all."""
+    """Return the byte strings to search a dump for, or only b"" (which always matches) if too many."""
     return marks if len(marks) <= MARKS_MAX else (b"",)
 
 

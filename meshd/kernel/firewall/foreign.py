@@ -33,27 +33,30 @@ def listing(echoes: OwnEvents, kind: str, *what: str) -> list[dict[str, Any]]:
 
 
 def is_on_hook(chain: dict[str, Any], hook: str) -> bool:
-    """Return whether a listed chain is a base chain that sees IP packets at ``hook``."""
+    """Return whether a chain in nft's JSON listing is a base chain that sees IP packets at ``hook``."""
     return chain.get("hook") == hook and chain["family"] in ("ip", "ip6", "inet")
 
 
 class Table:
-    """The rules of another program's table. Each chain is read at most once."""
+    """The rules of another program's nftables table. Each chain is read at most once."""
 
     def __init__(self, echoes: OwnEvents, family: str, name: str) -> None:
         self._echoes = echoes
         self._place = (family, name)
         self.chains: dict[str, list[dict[str, Any]]] = {}  # the rules that have been read, by chain
         self._complete = False
-        # nft 1.0.6 cannot list a whole table that has the flag ``owner``. In that case, the method ``rules``
-        # reads its chains one at a time.
+        # nft 1.0.6 cannot list a whole table that another program has locked with the flag ``owner``. If the
+        # listing fails, each chain is read later, when its rules are needed.
         with contextlib.suppress(KernelError):
             for rule in listing(echoes, "rule", "table", family, name):
                 self.chains.setdefault(rule["chain"], []).append(rule)
             self._complete = True
 
     def rules(self, chain: str) -> list[dict[str, Any]]:
-        """Return the rules of a chain, or none if it has just been deleted or nft rejects its name."""
+        """Return the rules of a chain.
+
+        Return [] if the chain was just deleted, or if nft rejects its name.
+        """
         if not self._complete and chain not in self.chains:
             self.chains[chain] = []
             with contextlib.suppress(KernelError):
@@ -62,7 +65,7 @@ class Table:
 
 
 def is_owned(family: str, table: str) -> bool:
-    """Tell whether a table has the flag ``owner``, which lets only the process that created it change it."""
+    """Return whether an nftables table has the flag ``owner``, so that only its creator can change it."""
     request = nftelements.request(NFT_MSG_GETTABLE, family, frames.string(NFTA_TABLE_NAME, table))
     with failures.converted(_ABOUT), contextlib.closing(netlink.Netlink(netlink.NETLINK_NETFILTER)) as link:
         (answer,) = link.get([request])
@@ -70,7 +73,7 @@ def is_owned(family: str, table: str) -> bool:
 
 
 class Sender(NamedTuple):
-    """The containers on one bridge, as the source of test packets for other firewalls' rules."""
+    """The containers on one bridge, as the source of simulated packets that test other firewalls."""
 
     bridge: str
     family: str  # ip or ip6
@@ -85,10 +88,11 @@ class Sender(NamedTuple):
 
 
 def topology() -> tuple[list[Sender], list[str]]:
-    """Return a Sender for each address of our bridges, and the names of the host's uplink interfaces.
+    """Return a description of the containers on our bridges, and the names of the host's uplink interfaces.
 
-    A host without bridges gets one Sender per family, which stands for any future bridge.
-    Raises KernelError."""
+    There is one Sender for each address of each bridge. If the host has none of our bridges, there is one
+    Sender per address family, which stands for any future bridge. Raises KernelError.
+    """
     with failures.converted(_ABOUT), contextlib.closing(netlink.Netlink()) as link:
         found = [each for each in addresses.read(link) if each.scope == addresses.SCOPE_GLOBAL]
         devices = dict(socket.if_nameindex())

@@ -33,17 +33,23 @@ PURPOSE = "open_forward"
 COMMENT = f"{names.MARK}: {PURPOSE}"
 _SOMEBODYS = re.compile(rf"{names.MARK}(-\d+)?: {PURPOSE}")
 PLACES = tuple((way, f"{names.BRIDGE}*") for way in ("iifname", "oifname"))
-"""What our two accept rules match: packets from and to our bridges and --host-access devices."""
+"""The interface matches of our two accept rules, for packets from and to our devices.
+
+The name pattern covers our bridges and the devices of --host-access.
+"""
 _FORMER = tuple((way, "mx*") for way in ("iifname", "oifname"))
-"""The matches of earlier versions' accept rules for host devices (then named mx*). Such rules are removed."""
+"""The interface matches of accept rules from earlier versions, which meshd removes.
+
+Those versions named the devices of --host-access mx*.
+"""
 OWNED = "the chain drops containers' outbound traffic, and only the program that owns its table can edit it"
 
 
 class ForwardAccepts:
     """Manages our accept rules in the forward chains of one namespace. Methods block.
 
-    ``generation`` returns the kernel's counter of nftables transactions. ``table`` is the name of our own
-    tables. Each of our rules has that name in its comment.
+    ``generation`` returns the kernel's counter of nftables transactions. ``table`` is the name of meshd's
+    nftables tables. Each of our accept rules carries that name in its comment, to identify the cluster.
     """
 
     def __init__(self, echoes: OwnEvents, generation: Callable[[], int | None], table: str) -> None:
@@ -109,8 +115,8 @@ class ForwardAccepts:
                     self._outranked = verdict.rule is not None and verdicts.tests_source(verdict.rule)
                 continue
             if place in docker:
-                # Our rules now belong in DOCKER-USER. Report any that are still in the forward chain itself,
-                # so that the reconciler removes them.
+                # This table has a DOCKER-USER chain, so our accept rules belong there. Report any that are
+                # still in the forward chain itself, so that the reconciler removes them.
                 found[base] = ForwardState(shut=False, accepts=self._accepts(rules))
                 base = ForwardChain(*place, DOCKER_USER)
                 rules = self._readable(base)
@@ -118,7 +124,10 @@ class ForwardAccepts:
         return {chain: state for chain, state in found.items() if state.shut or state.accepts}
 
     def _outbound_drop(self, chain: dict[str, Any]) -> verdicts.Verdict | None:
-        """Return the chain's drop verdict if it cuts one of our bridges off from all uplinks, else None."""
+        """If a chain drops one of our bridges' packets to every uplink, return that verdict.
+
+        Otherwise None.
+        """
         table = foreign.Table(self._echoes, chain["family"], chain["table"])
         senders, uplinks = foreign.topology()
         for sender in senders:
@@ -137,10 +146,10 @@ class ForwardAccepts:
         )
 
     def _readable(self, chain: ForwardChain) -> list[dict[str, Any]]:
-        """Return a chain's rules, or none if nft cannot list them.
+        """Return a chain's rules, or [] if nft cannot list them.
 
-        That happens if the chain is gone, or if its name is an nft keyword such as ``fwd``. Calling ``open``
-        on such a chain raises an error.
+        Listing fails if the chain is gone, or if its name is an nft keyword such as ``fwd``. The operator
+        sees the error later, when meshd tries to add accept rules to that chain.
         """
         try:
             return self._rules(chain)
@@ -168,12 +177,16 @@ class ForwardAccepts:
         return next((place for place in known if place == (way, match.get("right"))), None)
 
     def _accepts(self, rules: list[dict[str, Any]]) -> int:
-        """Count our accept rules in a chain. Two wrong rules count as three, so that they get repaired."""
+        """Count our accept rules in a chain.
+
+        A correct chain has exactly two. If there are two but their matches are wrong, return 3, so that the
+        reconciler rewrites them.
+        """
         found = sorted(place for rule in rules if (place := self._place(rule)) is not None)
         wrong = len(found) == FORWARD_ACCEPTS and found != sorted(PLACES)
         return FORWARD_ACCEPTS + 1 if wrong else len(found)
 
 
 def _is_comment(part: dict[str, Any]) -> bool:
-    """Return whether an expression is iptables' comment match, or an extension that nft does not name."""
+    """Return whether part of a rule is an iptables comment, or an iptables extension that nft cannot name."""
     return "xt" in part and (not isinstance(part["xt"], dict) or part["xt"].get("name") == "comment")

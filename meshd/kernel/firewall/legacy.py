@@ -26,29 +26,30 @@ from meshd.plan.objects import ForwardChain, ForwardState
 
 TABLE, FORWARD, DOCKER_USER = "filter", "FORWARD", "DOCKER-USER"
 GET_INFO, GET_ENTRIES = 64, 65  # IPT_SO_GET_INFO, IPT_SO_GET_ENTRIES; IPv6's are the same
-EAGAIN_TRIES = 5  # attempts to read a table; EAGAIN means that it was replaced while we read it
+EAGAIN_TRIES = 5  # attempts to read an iptables table, which fails with EAGAIN if it is being replaced
 NF_INET_LOCAL_IN, NF_INET_FORWARD = 1, 2
-DROP, RETURN = -1, -5  # verdicts in a rule; -2 is ACCEPT, and 0 or more is the offset to jump to
+# Verdicts of an iptables rule. ACCEPT is -2, and a verdict of 0 or more is the offset of the rule to jump to.
+DROP, RETURN = -1, -5
 
 _INFO = struct.Struct("=32sI5I5III")
 _HEAD = struct.Struct("@32sI0Q")
 _EXTENSION = struct.Struct("=H29sB")  # xt_entry_match, xt_entry_target
 _VERDICT = struct.Struct("=i")
 _OFFSETS = struct.Struct("=HH")  # target_offset, next_offset
-_PACKETS = struct.Struct("=Q8x")  # xt_counters, the end of an entry
+_PACKETS = struct.Struct("=Q8x")  # struct xt_counters, which ends a rule's fixed part: packets, bytes
 _HOOKS = ("PREROUTING", "INPUT", "FORWARD", "OUTPUT", "POSTROUTING")
 _SILENT = {"comment"}
 
 
 class Family(NamedTuple):
-    """The names and entry layout of iptables-legacy for one address family."""
+    """The names and the binary rule layout that iptables-legacy uses for one address family."""
 
     command: str
     domain: int
     level: int
     names: str
     module: str
-    addresses: int  # the total size in bytes of the source, the destination and their masks
+    addresses: int  # the bytes that a rule's source and destination addresses and their masks take in total
     flags: int  # the offset of the flags in a rule (struct ipt_entry or ip6t_entry)
     offsets: int  # the offset of the fields target_offset and next_offset in a rule
     size: int  # the size of a rule without its matches and target
@@ -72,8 +73,8 @@ class Rule(NamedTuple):
 
     certain: bool  # the rule matches only on interfaces and destination, so meshd can evaluate it
     into: bytes  # the prefix that the input interface's name must have; b"" matches any
-    out: bytes  # the prefix that the output interface's name must have
-    target: str  # the target's name, or "" for the standard target, which has a ``verdict``
+    out: bytes  # the prefix that the output interface's name must have; b"" matches any
+    target: str  # the target's name, or "" for a plain ACCEPT, DROP, RETURN or jump (see ``verdict``)
     verdict: int
     next: int  # the offset of the next rule
     destination: int
@@ -83,7 +84,7 @@ class Rule(NamedTuple):
 def read() -> dict[ForwardChain, ForwardState]:
     """Return the forward chains that drop our bridges' packets.
 
-    The ``family`` of each chain is "iptables-legacy" or "ip6tables-legacy".
+    In each returned ForwardChain, the field ``family`` is "iptables-legacy" or "ip6tables-legacy".
     """
     found = {}
     for family in FAMILIES:
@@ -113,7 +114,7 @@ def closed_input(bridge: str = "") -> list[str]:
 def drop_counts() -> dict[tuple[str, str, str, int], int]:
     """Return the packet count of each dropping rule, by (iptables command, table, chain, rule number).
 
-    A chain's policy has the number 0.
+    A chain's default policy is reported as rule number 0.
     """
     found = {}
     for family in FAMILIES:
@@ -153,7 +154,10 @@ def _in_use(family: Family, table: str) -> bool:
 
 
 def _table(family: Family, hook: int) -> tuple[dict[int, Rule], int] | None:
-    """Return the table's rules by offset, and the offset of a hook's chain; None if it cannot be read."""
+    """Return the filter table's rules by byte offset, and the offset at which the chain for ``hook`` starts.
+
+    Return None if the table is unused or unreadable.
+    """
     if (read := _entries(family, TABLE)) is None:
         return None
     info, entries = read
@@ -184,7 +188,7 @@ def _ask(sock: socket.socket, level: int, option: int, said: bytes) -> bytes:
 
 
 def parse(entries: bytes, family: Family) -> Iterator[tuple[int, Rule]]:
-    """Parse a table's entries, and yield each rule with its offset."""
+    """Parse the raw rules of an iptables table, and yield each rule with its byte offset."""
     at = 0
     while at + family.size <= len(entries):
         target_at, length = _OFFSETS.unpack_from(entries, at + family.offsets)
@@ -215,7 +219,10 @@ def _matches(entries: bytes, at: int, end: int) -> set[str]:
 
 
 def _extension(entries: bytes, at: int) -> tuple[str, int]:
-    """Return a rule's target and verdict. The marker that starts a user chain is named "ERROR <chain>"."""
+    """Return a rule's target and verdict.
+
+    For the pseudo-rule that starts a user-defined chain, the target is "ERROR <chain>".
+    """
     length, name, _ = _EXTENSION.unpack_from(entries, at)
     text = frames.text(name)
     if text == "ERROR":

@@ -32,23 +32,27 @@ class OtherPort(NamedTuple):
 
 
 class NameServerAccess:
-    """Keeps the name server reachable. ``generation`` returns the kernel's nftables change counter."""
+    """Keeps the name server reachable from containers.
+
+    ``generation`` returns the kernel's counter of nftables transactions.
+    """
 
     def __init__(self, generation: Callable[[], int | None], echoes: OwnEvents, link: Netlink) -> None:
         self._generation = generation
         self._echoes = echoes
         self._link = link
-        # The value of ``opens`` and the nftables generation when other firewalls were last checked. They are
-        # checked again only when either changes.
+        # The conditions when other firewalls were last checked: (whether we were allowed to add accept rules,
+        # the nftables transaction counter). The check is repeated only when either changes.
         self._checked: tuple[bool, int | None] | None = None
         self._inputs: queryaccepts.InputChains | None = None  # other firewalls' input chains, as last read
 
     def open(self, *, opens: bool = True, reply_rule: bool = True) -> None:
-        """Make the server reachable, and restore any address or rule that was removed.
+        """Make the name server reachable, and restore any of its addresses or rules that were removed.
 
-        ``opens`` allows adding accept rules to other firewalls. ``reply_rule`` adds the routing rule for
-        replies into networks without a default route. That rule is optional because the host's first routing
-        rule slows every route lookup until the next boot.
+        If ``opens`` is true, accept rules may be added to other firewalls. If ``reply_rule`` is true, a
+        routing rule is added for DNS replies into networks without a default route. That rule is optional
+        because, once a host has had any custom routing rule, every route lookup is slower until the next
+        boot.
 
         Raises KernelError, also if another firewall would drop the queries.
         """
@@ -64,11 +68,12 @@ class NameServerAccess:
             self._link.transact(_rules(rules.RTM_NEWRULE))
 
     def other_ports(self, veths: Set[str]) -> dict[OtherPort, list[str]]:
-        """Find where the containers behind our ``veths`` are also attached to other programs' bridges.
+        """Find out which of our containers are also attached to other programs' bridges.
 
-        Maps each such bridge port to our veths into the same container. A bridge is left out if a firewall
-        would drop the DNS queries that we redirect from it. The result is empty until ``open`` has succeeded.
-        Raises KernelError.
+        ``veths`` names the host ends of our containers' veth pairs. The result maps each port of another
+        program's bridge to those ``veths`` that lead into the same container. A bridge is left out if a
+        firewall would drop the DNS queries that we redirect from that bridge. The result is empty until
+        ``open`` has made the name server reachable. Raises KernelError.
         """
         if self._inputs is None:
             return {}

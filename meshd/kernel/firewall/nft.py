@@ -35,23 +35,26 @@ from meshd.plan.elements import (
 from meshd.plan.firewall import script
 
 UNKNOWN = "# our tables, not as meshd set them"
-"""Stands for the ruleset text if our tables were modified, or came from another version of meshd."""
+"""The placeholder that is reported as the ruleset text if meshd does not recognise its nftables tables.
+
+That happens if another program modified the tables, or another version of meshd created them.
+"""
 
 _SEAL = re.compile(PREFIX + r"seal_([0-9a-f]{16})_([0-9a-f]{16})\Z")
 _FAST_PATH = "_fast"
-"""The suffix of a table that earlier versions leave behind when they are killed.
+"""The name suffix of an nftables table that earlier versions leave behind when they are killed.
 
 That table's rules bypass the bridge and use outdated ifindexes, so meshd deletes it.
 """
 
 
 class ForeignPort(NamedTuple):
-    """A port on this host that another cluster's daemon publishes or uses for VXLAN."""
+    """A TCP, UDP or SCTP port on this host that another cluster's daemon publishes or uses for VXLAN."""
 
     table: str  # the name of the other cluster's nftables tables
     protocol: int  # the IP protocol number
     families: tuple[int, ...]
-    address: bytes | None  # packed, or None for all addresses of ``families``
+    address: bytes | None  # the packed host address that the port is on, or None for all addresses
     port: int
 
 
@@ -60,7 +63,10 @@ _PUBLISHED = (("publish4", 4), ("publish6", 6), ("everywhere4", 4), ("everywhere
 
 
 class Firewall:
-    """The tables named ``table``, in every family. Methods block; use one thread at a time."""
+    """Manages the nftables tables named ``table``, one per nftables family.
+
+    Methods block; use one thread at a time.
+    """
 
     def __init__(
         self,
@@ -76,15 +82,17 @@ class Firewall:
         self.socket = socket or NftSocket(echoes)
         self._declared = re.compile(rf"^\s*(?:add\s+)?table\s+(\w+)\s+{table}(?=\s)", re.MULTILINE)
         self._text = ""
-        self.elements: Elements = {}  # the cached contents of our sets
-        # NftSocket.epoch when the cache last matched the kernel. It changes if another program edits rules.
+        self.elements: Elements = {}  # a cache of the elements in our nftables sets
+        # The value of NftSocket.epoch() when the cached rules and set elements last matched the kernel. That
+        # value changes whenever another program edits nftables.
         self._epoch: int | None = None
 
     def sibling(self, name: str, sets: Mapping[str, SetSpec]) -> "Firewall":
-        """Return the manager of a feature's tables. It shares this object's socket.
+        """Return a Firewall for the nftables tables of the feature ``name``. It shares this object's socket.
 
-        Unlike the main tables, a feature's tables keep the set elements that packets have added when the
-        tables are replaced. And a change to their elements is a single transaction, however large it is.
+        A feature's tables differ from meshd's main tables in two ways. Set elements that rules have added at
+        run time survive when the tables are replaced. And a change to set elements is always a single
+        transaction, however large it is.
         """
         return Firewall(self._echoes, f"{self.table}_{name}", sets, self.socket)
 
@@ -93,14 +101,15 @@ class Firewall:
         self.socket.close()
 
     def is_untouched(self) -> bool:
-        """Return whether the tables certainly are as they were last read or written."""
+        """Return True if our nftables tables cannot have changed since we last read or wrote them."""
         return self._epoch == self.socket.epoch()
 
     def current(self, candidate: str = "") -> tuple[str, Elements]:
         """Return the ruleset text that our tables were created from, and their set elements.
 
-        The text is "" if there are no tables. It is UNKNOWN if another program has modified the rules, or if
-        they match neither the text that we last wrote nor ``candidate``. Raises KernelError.
+        The text is "" if there are no tables. The text is UNKNOWN if another program has modified the rules.
+        It is also UNKNOWN if the tables were created neither from the text that we last wrote nor from the
+        text ``candidate``. Raises KernelError.
         """
         epoch = self.socket.epoch()
         if epoch == self._epoch:
@@ -119,7 +128,10 @@ class Firewall:
         return self._text, dict(self.elements)
 
     def held(self) -> Elements:
-        """Return the elements of our existing sets, even if the rules are unknown. Raises KernelError."""
+        """Read the elements of our nftables sets, even if we do not recognise the rules.
+
+        Raises KernelError.
+        """
         families = self._families()
         sets = [name for name, spec in self._sets.items() if spec.family in families and not spec.learned]
         return self._read(self.table, sets)
@@ -129,7 +141,7 @@ class Firewall:
         return self._read(self.table, [name])
 
     def usage(self, name: str) -> dict[Element, Usage]:
-        """Like ``learned``, but with each element's counter and remaining lifetime."""
+        """Return the elements of a dynamic nftables set, with their packet count and remaining lifetime."""
         chunks = self._dump(self.table, name)
         return dict(each for chunk in chunks for each in nftelements.parse_usage(name, chunk))
 
@@ -149,9 +161,9 @@ class Firewall:
         return True
 
     def change(self, puts: Mapping[Element, bytes], deletes: Mapping[Element, bytes]) -> None:
-        """Add and delete elements in one transaction.
+        """Add and delete nftables set elements in one transaction.
 
-        If the kernel refuses because another program changed the tables, they are recreated. Raises
+        If the kernel refuses because another program changed our tables, the tables are recreated. Raises
         KernelError if that fails too.
         """
         have = self.elements
@@ -162,8 +174,8 @@ class Firewall:
         for key in gone:
             del have[key]
         have.update(new)
-        # This object does not know the rules, so it cannot recreate the tables. The error makes the
-        # reconciler do that.
+        # Without the ruleset text, this object cannot recreate the tables. Raise an error, so that the
+        # reconciler recreates them.
         if refused and not self._text:
             raise KernelError("the firewall's tables are gone", errno=errno.ENOENT, words=refused[0].words)
         if refused:
@@ -174,7 +186,7 @@ class Firewall:
         messages = [*nftelements.delete(table, gone, sets), *nftelements.put(table, new, sets)]
         if not self._of_feature or fits_one_batch(messages):
             return self.socket.commit(messages)
-        try:  # too large for our socket, so use nft(8), which enlarges its buffer to fit the transaction
+        try:  # the transaction is too large for our socket; nft(8) enlarges its buffer to fit
             self.socket.run(commands(gone, table, sets, "delete") + commands(new, table, sets))
         except KernelError as error:
             return [error]
@@ -183,7 +195,8 @@ class Firewall:
     def _replace(self, text: str, elements: Elements) -> None:
         epoch, self._epoch = self.socket.epoch(), None
         families = dict.fromkeys([*self._families(), *self._declared.findall(text)])
-        # All of this is one transaction, so there is no moment without tables.
+        # The old tables are deleted and the new ones created in one transaction, so the firewall is never
+        # absent.
         clear = nfttool.deletion(self.table, families)
         if (self.table + _FAST_PATH, "netdev") in self.socket.tables():
             clear += f"delete table netdev {self.table}{_FAST_PATH}\n"
@@ -195,7 +208,7 @@ class Firewall:
         self._text, self.elements, self._epoch = text, elements, epoch
 
     def _learned_to_keep(self) -> Elements:
-        """Return the set elements that packets have added, to copy them into the tables' replacement."""
+        """Return the set elements that rules added at run time and that must survive replacing the tables."""
         kept: Elements = {}
         for name, spec in self._sets.items():
             if self._of_feature and spec.learned and not spec.initial:
@@ -221,10 +234,10 @@ class Firewall:
         return sorted(found, key=lambda family: (family != "inet", family))
 
     def _listing(self, families: list[str]) -> tuple[str, tuple[str, str] | None]:
-        """Return a hash of the tables as nft lists them now, and the hashes stored at their creation.
+        """Return a hash of nft's current listing of our tables, and the two hashes stored at their creation.
 
-        The stored hashes, of the ruleset text and of the listing, are in an empty chain's name. They are None
-        if that chain is missing.
+        The stored hashes are in the name of an empty chain. One is of the ruleset text, and the other of the
+        original listing. If that chain is missing, None is returned in place of the pair.
         """
         seal: tuple[str, str] | None = None
         kept: list[Any] = []
@@ -248,7 +261,10 @@ class Firewall:
         return dict(each for name, chunk in chunks for each in nftelements.parse(name, chunk))
 
     def _dump(self, table: str, name: str) -> list[bytes]:
-        """Dump a set, if it exists. Also try its name without PREFIX, which earlier versions used."""
+        """Dump an nftables set, or return [] if it is missing.
+
+        Earlier versions did not put PREFIX before set names, so the name is also tried without it.
+        """
         for prefix in (PREFIX, ""):
             request = nftelements.dump_request(self._sets[name].family, table, prefix + name)
             if chunks := self.socket.dump(request, {errno.ENOENT}):

@@ -12,8 +12,10 @@ from meshd.kernel.netlink import frames
 from meshd.plan.elements import PREFIX, SETS, Element, SetSpec, Usage
 
 NFT_ELEMENTS_A_MESSAGE = 500
-_LIST_BYTES = 65_000  # the most element bytes per message, because an attribute's length has 16 bits
-_ELEMENT_BYTES = 96  # the most that an element needs besides its key: attribute headers, and 64 bytes of data
+_LIST_BYTES = 65_000  # the most bytes of set elements per message, because an attribute's length has 16 bits
+# The most bytes that a set element needs in addition to its key: attribute headers, and up to 64 bytes of map
+# data.
+_ELEMENT_BYTES = 96
 
 SUBSYSTEM = 10  # NFNL_SUBSYS_NFTABLES
 NFNL_MSG_BATCH_BEGIN, NFNL_MSG_BATCH_END = 0x10, 0x11
@@ -34,26 +36,27 @@ END = frames.request(NFNL_MSG_BATCH_END, 0, NFGENMSG.pack(0, SUBSYSTEM))  # clos
 
 
 def request(kind: int, family: str = "", body: bytes = b"", flags: int = 0) -> bytes:
-    """Pack an nf_tables request about the tables of one family, or with "" of all."""
+    """Pack an nf_tables request for one nftables family, or for all families if ``family`` is ""."""
     return frames.request(SUBSYSTEM << 8 | kind, flags, NFGENMSG.pack(FAMILIES.get(family, 0), 0) + body)
 
 
 def begin(generation: int | None = None) -> bytes:
     """Pack the message that opens a batch.
 
-    If ``generation`` is given and the ruleset has changed since then, the batch fails with ERESTART.
+    ``generation`` is a value of the kernel's counter of nftables transactions. If it is given and the counter
+    has moved on, the batch fails with ERESTART.
     """
     meant = b"" if generation is None else frames.attribute(NFNL_BATCH_GENID, generation.to_bytes(4, "big"))
     return frames.request(NFNL_MSG_BATCH_BEGIN, 0, NFGENMSG.pack(0, SUBSYSTEM) + meant)
 
 
 def put(table: str, elements: Mapping[Element, bytes], sets: Mapping[str, SetSpec] = SETS) -> list[bytes]:
-    """Pack the messages that add elements, with their data where the set is a map."""
+    """Pack the messages that add elements to nftables sets, or keys and their values to nftables maps."""
     return _messages(NFT_MSG_NEWSETELEM, frames.CREATE, table, elements, sets)
 
 
 def delete(table: str, elements: Mapping[Element, bytes], sets: Mapping[str, SetSpec] = SETS) -> list[bytes]:
-    """Pack the messages that delete elements."""
+    """Pack the messages that delete elements from nftables sets and maps."""
     return _messages(NFT_MSG_DELSETELEM, 0, table, elements, sets)
 
 

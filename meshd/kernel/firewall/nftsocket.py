@@ -1,7 +1,8 @@
 """The daemon's connection to nf_tables, which notices when another program has changed the ruleset.
 
-Every transaction increments the ruleset's generation. The connection predicts the generation that its own
-transactions lead to, so any other value means that another program has committed a change.
+The kernel counts nftables transactions in a number called the generation. This connection predicts the
+generation after each of meshd's transactions, so any other value means that another program has committed a
+change.
 """
 
 import errno
@@ -32,7 +33,8 @@ class NftSocket:
     def __init__(self, echoes: OwnEvents) -> None:
         self._echoes = echoes
         self._netlink: netlink.Netlink | None = None
-        # The ruleset generation that we predict. Any other value means that another program made a change.
+        # The value that we expect the kernel's nftables transaction counter to have. Any other value means
+        # that another program made a change.
         self._expected: int | None = None
         self._epoch = 0
 
@@ -50,7 +52,7 @@ class NftSocket:
         return self._epoch
 
     def generation(self) -> int | None:
-        """Return the ruleset's generation, or None where the kernel has no nftables."""
+        """Return the kernel's counter of nftables transactions, or None if the kernel has no nftables."""
         link = self.link()
         if link is None:
             return None
@@ -60,10 +62,13 @@ class NftSocket:
         return int.from_bytes(frames.attributes(answer, nftelements.BODY_BYTES).get(NFTA_GEN_ID, b""), "big")
 
     def commit(self, messages: Sequence[bytes]) -> list[KernelError]:
-        """Commit a transaction, and return its errors. See also ``fits_one_batch``.
+        """Send messages as an nftables transaction, and return any errors.
 
-        The request names the ruleset generation that we expect, and the kernel rejects it on a mismatch. So a
-        success also shows that no other program has changed the ruleset.
+        Messages that exceed NETLINK_BATCH_BYTES are split into several transactions.
+
+        A single transaction carries the value that we expect the kernel's transaction counter to have, so its
+        success shows that no other program has changed the ruleset. If the kernel rejects that value, the
+        transaction is sent again without it.
         """
         link = self.link()
         if link is None or not messages:
@@ -99,7 +104,10 @@ class NftSocket:
         ]
 
     def dump(self, request: bytes, absent: Container[int]) -> list[bytes]:
-        """Send a dump request, and return the buffers (see netlink.dump_unless). Raises KernelError."""
+        """Send a dump request, and return the received buffers. Raises KernelError.
+
+        Return [] if the kernel answers with an errno that is in ``absent``.
+        """
         link = self.link()
         return [] if link is None else netlink.dump_unless(link, request, absent)
 
@@ -117,5 +125,5 @@ class NftSocket:
 
 
 def _after(generation: int) -> int:
-    """Return the next generation. The kernel skips 0."""
+    """Return the next value of the kernel's nftables transaction counter, which skips 0 when it wraps."""
     return (generation + 1) % (1 << 32) or 1

@@ -1,4 +1,4 @@
-"""Runs nft(8) and converts its failures into errors. This module must not know any particular table."""
+"""Runs nft(8) and converts its failures into errors. Code for specific nftables tables belongs elsewhere."""
 
 import errno
 import json
@@ -12,7 +12,9 @@ from typing import Any
 from meshd.errors import KernelError
 from meshd.kernel.netlink.own_events import OwnEvents
 
-NFT_TIMEOUT_S = 60.0  # per run; loading 90,000 elements (10,000 local endpoints) takes 2 s on an idle core
+# The time limit for one run of nft. Loading 90,000 set elements (10,000 local endpoints) takes 2 s on an idle
+# core.
+NFT_TIMEOUT_S = 60.0
 
 _SBIN = "/usr/sbin:/sbin"
 
@@ -22,8 +24,8 @@ def run(
 ) -> str:
     """Run nft, and return its output. Raises KernelError with ``about`` and nft's message.
 
-    Pass changes in ``script``, not in ``arguments``. nft receives the script only after its pid has been
-    registered, so the resulting events are recognised as ours.
+    Pass changes in ``script``, not in ``arguments``. The script is sent only after nft's pid has been
+    registered in ``echoes``, so meshd recognises the resulting netlink events as its own.
     """
     program = shutil.which("nft", path=os.environ.get("PATH", os.defpath) + ":" + _SBIN)
     if program is None:
@@ -60,10 +62,17 @@ def change(echoes: OwnEvents, commands: list[str], about: str) -> None:
 
 
 def deletion(table: str, families: Iterable[str]) -> str:
-    """Return the script that deletes tables. It adds each table first, so that deleting it cannot fail."""
+    """Return an nft script that deletes ``table`` in each of ``families``.
+
+    The script first creates each table, so that the deletion also succeeds if the table was missing.
+    """
     return "".join(f"table {family} {table}\ndelete table {family} {table}\n" for family in families)
 
 
 def listed(output: str) -> list[dict[str, Any]]:
-    """Parse the output of nft -j. Raises ValueError: nft 1.0.6 prints invalid JSON for an owned table."""
+    """Parse the output of nft -j.
+
+    Raises ValueError if the output is not JSON. nft 1.0.6 prints such output for a table with the flag
+    ``owner``.
+    """
     return json.loads(output)["nftables"]  # type: ignore[no-any-return]

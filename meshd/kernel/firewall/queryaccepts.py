@@ -19,7 +19,7 @@ COMMENT = f"{MARK}: queries"
 DROPS = "drops containers' DNS queries to this host"
 
 InputChains = list[tuple[foreign.Table, dict[str, Any]]]
-"""Other programs' input chains, each with the rules of its table."""
+"""Other programs' nftables input chains, as pairs of (the chain's table, the chain in nft's JSON)."""
 
 
 def allow(echoes: OwnEvents, *, write: bool) -> InputChains:
@@ -47,7 +47,7 @@ def allow(echoes: OwnEvents, *, write: bool) -> InputChains:
 
 
 def accepted(inputs: InputChains, senders: Sequence[foreign.Sender]) -> bool:
-    """Predict whether all firewalls accept DNS queries from ``senders``, on another program's bridge."""
+    """Predict whether all firewalls accept DNS queries from containers on another program's bridge."""
     return not any(map(legacy.closed_input, {each.bridge for each in senders})) and all(
         _passes(table, chain, sender.family, [sender])
         for table, chain in inputs
@@ -72,8 +72,9 @@ def _open(
     for rules in table.chains.values():
         rules[:] = [rule for rule in rules if rule.get("comment") != COMMENT]
 
-    # If a rule already mentions the name server's IPv4 or IPv6 address, assume that it accepts those queries,
-    # even if we cannot evaluate its other conditions. Only the other address families need a rule.
+    # If any rule in the table already mentions the name server's address of one family, assume that the rule
+    # accepts that family's queries, even if we cannot evaluate its other conditions. Only the remaining
+    # address families need our accept rule.
     families = [
         family
         for family, server in SERVERS.items()
@@ -85,8 +86,8 @@ def _open(
     if owned:
         what += ", and only the program that owns its table can change it"
     elif write:
-        # Our evaluation of the chain skips rules that it does not understand, so a default-deny chain gets
-        # the accept rules even if the queries seem to pass.
+        # Our prediction skips rules that it does not understand, and may be wrong. So if a chain drops by
+        # default, add the accept rules even if the queries seem to pass.
         denies = verdicts.denies_by_default(chain, own)
         try:
             nfttool.change(echoes, [_accept(place, each) for each in (families if denies else dropped)], what)
@@ -103,7 +104,7 @@ def _open(
 
 
 def _passes(table: foreign.Table, chain: dict[str, Any], family: str, senders: list[foreign.Sender]) -> bool:
-    """Predict whether a chain accepts the queries of one family from every bridge."""
+    """Predict whether a chain accepts the DNS queries of one address family from all of ``senders``."""
     asking = [each for each in senders if each.family == family]
     return all(
         verdicts.judge(table.rules, chain, query).accepted

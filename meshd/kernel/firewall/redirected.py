@@ -14,12 +14,15 @@ from meshd.kernel.netlink.frames import attribute, nested
 from meshd.kernel.netlink.netlink import NETLINK_NETFILTER
 
 UNREACHABLE_PRIORITY = 0x53_0001
-"""The packet priority that makes our nftables rule reject a datagram, to produce an ICMP error."""
+"""A socket priority (SO_PRIORITY) that marks a datagram for rejection by our nftables rule.
+
+The rejection makes the kernel send an ICMP error.
+"""
 
 _TRANSPARENT = {socket.AF_INET: (socket.IPPROTO_IP, 19), socket.AF_INET6: (socket.IPPROTO_IPV6, 75)}
-"""IP_TRANSPARENT and IPV6_TRANSPARENT, which allow a foreign source address."""
+"""The socket options IP_TRANSPARENT and IPV6_TRANSPARENT, which allow sending from a non-local address."""
 
-_TUPLE_AT = frames.HEADER_BYTES + 4  # after struct nfgenmsg
+_TUPLE_AT = frames.HEADER_BYTES + 4  # the offset of the first attribute in a conntrack message
 _TUPLES = {size: struct.Struct(f">{_TUPLE_AT + 12}x{size}s4x{size}s16xH") for size in (4, 16)}
 """Unpacks a connection's original source, destination and source port from conntrack's answer."""
 
@@ -69,7 +72,10 @@ class Flows:
 
 
 def _request(family: int, protocol: int, local: Any) -> tuple[bytes, bytes, bytes]:
-    """Pack a conntrack lookup in three pieces, with gaps for the DNS client's address and port."""
+    """Pack a conntrack lookup as three byte strings.
+
+    The caller inserts the DNS client's address after the first, and the client's port after the second.
+    """
     ip = socket.inet_pton(family, local[0])
     size = len(ip)
     ips = attribute(ct.CTA_IP_SRC[size], ip) + attribute(ct.CTA_IP_DST[size], bytes(size))
@@ -85,9 +91,9 @@ def _request(family: int, protocol: int, local: Any) -> tuple[bytes, bytes, byte
 def send_unreachable(flow: Flow) -> bool:
     """Send a container an ICMP error saying that the DNS server it queried is unreachable.
 
-    The daemon may not open raw sockets, so it sends an empty datagram with the query's addresses and ports. A
-    rule in our nftables table rejects that datagram, and the kernel sends the ICMP error to its apparent
-    source, the container. Return whether that worked.
+    The daemon is not permitted to open raw sockets, so it sends an empty datagram with the query's addresses
+    and ports. A rule in our nftables table rejects that datagram, and the kernel sends the ICMP error to the
+    datagram's apparent source, the container. Return whether that worked.
     """
     family = socket.AF_INET6 if ":" in flow.client else socket.AF_INET
     kind = socket.SOCK_DGRAM | socket.SOCK_NONBLOCK

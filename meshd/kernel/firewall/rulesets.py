@@ -1,4 +1,4 @@
-"""Keeps the tables of one feature's Ruleset (plan/rulesets.py) in the kernel."""
+"""Keeps one feature's nftables tables in the kernel, as its Ruleset declares them (plan/rulesets.py)."""
 
 from collections.abc import Iterable, Mapping
 
@@ -21,21 +21,27 @@ class RulesetTables:
         self._text = ruleset.text(self._firewall.table)
         self._named = (NFT, " and ".join(f"table {each} {self._firewall.table}" for each in ruleset.chains))
         self._wanted: Elements = {}
-        # Set elements that were in the kernel at start-up and that the feature has not asked for yet. None
-        # until they have been read.
+        # The nftables set elements that were in the kernel at start-up and that the feature has not asked for
+        # since. None until the sets have been read.
         self._inherited: Elements | None = None if ruleset.from_records else {}
         self._written = False  # whether the last write to the tables succeeded
-        # Set if `meshctl diff` noticed that another program changed nftables. The next write then compares
-        # the tables in full.
+        # True if `meshctl diff` noticed that another program changed nftables. The next write then first
+        # compares our tables with the desired state, instead of trusting the cache.
         self._doubted = False
 
     @property
     def inherited(self) -> Mapping[Element, bytes]:
-        """Set elements left by the previous run, which are kept until this host is in sync."""
+        """The nftables set elements from the daemon's previous run that the feature has not asked for.
+
+        They are kept until this host's records are in sync with the cluster.
+        """
         return self._inherited or {}
 
     def change(self, changes: Changes) -> None:
-        """Apply changes in one transaction. Raises KernelError; the next ``change`` or ``repair`` retries."""
+        """Add and delete nftables set elements in one transaction.
+
+        Raises KernelError. The next call of ``change`` or ``repair`` then retries the write.
+        """
         existed = self._is_needed()
         puts = {element: data for element, data in changes.items() if data is not None}
         deletes = dict.fromkeys(changes.keys() - puts.keys(), b"")
@@ -55,7 +61,7 @@ class RulesetTables:
     def repair(self, *, deletions: bool) -> list[Named]:
         """Undo other programs' changes, and return the repaired objects. Raises KernelError.
 
-        With ``deletions``, unwanted set elements left by the previous run are deleted too.
+        If ``deletions`` is true, also delete the unwanted set elements that the daemon's previous run left.
         """
         repaired: list[Named] = []
         if self._doubted or not (self._written and self._firewall.is_untouched()):
@@ -72,9 +78,9 @@ class RulesetTables:
         self._firewall.set("")
 
     def findings(self, error: KernelError | None) -> tuple[list[Finding], list[Finding]]:
-        """Return the missing and the stale objects, for ``meshctl diff``. Raises KernelError.
+        """Return two lists for ``meshctl diff``: the missing and the unwanted tables or set elements.
 
-        ``error`` is the failure of the last write.
+        ``error`` is the error of the last write, if that write failed. Raises KernelError.
         """
         self._doubted |= not self._firewall.is_untouched()
         text, have = self._firewall.current(self._text)
@@ -93,18 +99,21 @@ class RulesetTables:
         return missing, [Finding(*self._name(element, have[element]), WHY_STALE) for element in stale]
 
     def counters(self, name: str) -> dict[Element, elements.Usage]:
-        """Return the elements that the rules have added to a set, with counters. Raises KernelError."""
+        """Return the elements of the dynamic nftables set ``name``, with their counters.
+
+        Raises KernelError.
+        """
         return self._firewall.usage(name)
 
     def unlearn(self, learned: Iterable[Element]) -> None:
-        """Delete elements that packets have added to dynamic sets."""
+        """Delete elements that rules have added to dynamic nftables sets at run time."""
         self._firewall.unlearn(learned)
 
     def _is_needed(self) -> bool:
         return bool(self._wanted or self._inherited)
 
     def _converge(self) -> list[Named]:
-        """Read the tables, make them match in one transaction, and return the objects that differed."""
+        """Bring the nftables tables to the desired state in one transaction, and return what had differed."""
         if self._inherited is None:
             held = self._firewall.held()
             self._inherited = {

@@ -8,6 +8,7 @@ SYSCTL = "/proc/sys/net/bridge/bridge-nf-call-iptables"
 def is_loaded() -> bool:
     """Return whether the module is loaded or built in.
 
-    The sysctl's value is ignored, because each bridge can enable filtering for itself.
+    Only the existence of the sysctl bridge-nf-call-iptables is tested. Its value does not matter, because
+    each bridge can enable filtering for itself.
     """
     return os.path.exists(SYSCTL)

@@ -26,7 +26,7 @@ def use(index: int, ip: bytes) -> bytes:
 
 
 def ask(link: netlink.Netlink, index: int, ips: Sequence[bytes]) -> dict[bytes, bytes]:
-    """Send one probe for each packed address on the device ``index``. Raises KernelError.
+    """Send an ARP or NDP probe for each packed address, from the device ``index``. Raises KernelError.
 
     Cached neighbour entries are deleted first. An address with a permanent entry is not probed; the result
     maps each such address to its MAC.
@@ -38,7 +38,7 @@ def ask(link: netlink.Netlink, index: int, ips: Sequence[bytes]) -> dict[bytes, 
 
 
 def answers(link: netlink.Netlink, index: int, ips: Sequence[bytes]) -> dict[bytes, bytes]:
-    """Map each packed address that has answered to its 6-byte MAC. Raises KernelError."""
+    """Map each probed address that has answered ARP or NDP to its 6-byte MAC. Raises KernelError."""
     return _known(link, index, ips, rows.NUD_ANSWERED | NUD_FIXED)
 
 

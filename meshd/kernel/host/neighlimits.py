@@ -28,8 +28,8 @@ def read() -> dict[int, NeighLimit]:
     """Return the limits by address family. Raises KernelError."""
     found: dict[int, NeighLimit] = {}
     for family in (socket.AF_INET, socket.AF_INET6):
-        # Read only the first buffer, which has the table. The per-device settings that follow would take 40
-        # ms with 3,000 devices.
+        # Read only the dump's first buffer, which describes the neighbour table itself. Reading the
+        # per-device settings that follow would take 40 ms with 3,000 devices.
         found |= parse(netlink.first_of_dump(frames.request(RTM_GETNEIGHTBL, 0, _NDTMSG.pack(family))))
     return found
 

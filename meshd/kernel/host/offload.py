@@ -27,7 +27,7 @@ _IFREQ = struct.Struct("16sP16x")
 
 CHECKSUMS = ("tx-checksum-ip-generic", "tx-checksum-ipv4", "tx-checksum-ipv6")
 TUNNELS = ("tx-udp_tnl-segmentation", "tx-udp_tnl-csum-segmentation")
-"""Feature names, as ``ethtool -k`` prints them."""
+"""The names of the NIC features that offload UDP tunnels, as ``ethtool -k`` prints them."""
 
 
 class Device(msgspec.Struct, frozen=True):
@@ -35,7 +35,7 @@ class Device(msgspec.Struct, frozen=True):
 
     name: str
     driver: str  # the driver's name, or "" if the kernel does not report one
-    active: tuple[str, ...]  # the features in CHECKSUMS and TUNNELS that are turned on
+    active: tuple[str, ...]  # the names of the checksum and UDP tunnel offloads that are turned on
 
     @property
     def computes(self) -> bool:
@@ -57,9 +57,10 @@ def read(any_socket: int, names: Iterable[str]) -> list[Device]:
 
 
 def stack(seen: Iterable[linkdump.LinkInfo], tops: Iterable[int]) -> list[str]:
-    """Return the names of the devices ``tops`` and of all devices below them.
+    """Return the names of the devices with the ifindexes ``tops``, and of all devices below them.
 
-    Those are the ports of a bond or bridge, and the parent of a VLAN. Containers' ports are omitted.
+    The devices below a bond or bridge are its ports, and the device below a VLAN is its parent. Ports that
+    are veth or VXLAN devices are omitted.
     """
     devices = {each.ifindex: each for each in seen}
     found: dict[int, str] = {}
@@ -123,5 +124,5 @@ def address(devices: Sequence[str]) -> bytes:
                 found.append(told[len(head) : len(head) + frames.number(told[4:8])])
         for name in devices[:1]:
             told = fcntl.ioctl(sock, SIOCGIFHWADDR, struct.pack("16s24x", name.encode()))
-            found.append(told[18 : 18 + MAC_BYTES])  # after the name and sa_family
+            found.append(told[18 : 18 + MAC_BYTES])  # skip the interface name and sa_family in struct ifreq
     return next(filter(any, found), b"")

@@ -20,7 +20,7 @@ INET_DIAG_SKV6ONLY = 11
 TCP_CLOSE, TCP_LISTEN = 7, 10
 _STATES = {6: TCP_LISTEN, 17: TCP_CLOSE, 132: TCP_LISTEN}
 _REQUEST = struct.Struct("=BBBxI48x")  # family, protocol, extensions, states, socket id
-_ANSWER = struct.Struct(">4x HH 16s 16s 4x 8x")  # source and destination: port, address
+_ANSWER = struct.Struct(">4x HH 16s 16s 4x 8x")  # struct inet_diag_msg: both ports, then both addresses
 _UID_AT = 4 + 48 + 12  # offset of the uid in struct inet_diag_msg; the inode follows it
 _ANSWER_BYTES = 72
 _MAPPED = bytes(10) + b"\xff\xff"
@@ -29,11 +29,11 @@ _UNKNOWN = (errno.ENOENT, errno.EOPNOTSUPP, errno.EINVAL, errno.EPROTONOSUPPORT)
 
 
 class Listener(NamedTuple):
-    """A socket that occupies a port."""
+    """A socket that occupies a TCP, UDP or SCTP port."""
 
     protocol: int  # the IP protocol number
     families: tuple[int, ...]
-    address: bytes | None  # the packed local address, or None for all addresses of ``families``
+    address: bytes | None  # the packed local address, or None if the socket listens on all addresses
     port: int
     uid: int  # the socket's owner
     inode: int = 0  # the inode by which /proc/PID/fd refers to the socket

@@ -22,7 +22,10 @@ from meshd.plan.host import ownaddress
 from meshd.plan.host.ownaddress import AddressCriteria, Held
 
 INWARD = ("dummy", "vxlan")
-"""Device kinds whose addresses other hosts cannot reach, such as kube-proxy's or another overlay's."""
+"""Kinds of device whose addresses other hosts cannot reach directly.
+
+Examples are kube-proxy's dummy device and another overlay's VXLAN device.
+"""
 
 
 class Underlay(msgspec.Struct, frozen=True):
@@ -30,17 +33,22 @@ class Underlay(msgspec.Struct, frozen=True):
 
     address: str
     device: str
-    mtu: int  # the MTU of ``device`` or, if that is lo, the smallest MTU among the default routes' devices
-    routes: tuple[str, ...]  # the prefixes that the host routes, sorted
-    cards: tuple[str, ...] = ()  # the outgoing devices, and those below them (bond ports, VLAN parents)
-    up: bool = True  # ``device`` is up and has a carrier
+    # The MTU of the device that has the host's address. If that device is lo, this is the smallest MTU among
+    # the devices of the default routes.
+    mtu: int
+    routes: tuple[str, ...]  # the destination prefixes in the host's main routing table, sorted
+    # The names of the devices through which overlay packets leave, and of the devices below those (bond
+    # ports, VLAN parents).
+    cards: tuple[str, ...] = ()
+    up: bool = True  # the device that has the host's address is up and has a carrier
     held: tuple[Held, ...] = ()  # all addresses of this host
 
 
 def read_underlay(link: netlink.Netlink, wanted: AddressCriteria, mark: str) -> Underlay:
     """Find the underlay. Raises KernelError, or ConfigError if this host has no usable address.
 
-    ``mark`` is names.cluster_mark. Another cluster's devices and routes are treated as the host's own.
+    ``mark`` is the string that identifies this cluster in device aliases. The devices and routes of another
+    meshd cluster are treated like any other devices and routes of the host.
     """
     devices = {seen.ifindex: seen for seen in linkdump.read(link)}
     held = addresses.read(link)
@@ -62,8 +70,8 @@ def read_underlay(link: netlink.Netlink, wanted: AddressCriteria, mark: str) -> 
     loopback = {index for index, seen in devices.items() if seen.name == "lo"}
     prefixes = _own_prefixes([*routes[socket.AF_INET], *routes[socket.AF_INET6]], ours | loopback)
     mtu, leave_by = holder.mtu, [holder.ifindex]
-    # If the host's address is on lo, a routing daemon announces it. Packets then leave through the devices of
-    # the default routes.
+    # If the host's address is on lo, assume that a routing daemon announces the address. Packets then leave
+    # through the devices of the default routes.
     if holder.ifindex in loopback:
         out = [r for r in routes[frames.family(ip)] if r.prefix == 0]
         leave_by = [i for r in out for i in r.devices if i in devices]
@@ -89,9 +97,9 @@ def source_towards(link: netlink.Netlink, destination: bytes, device: int = 0) -
 
 
 def _with_masters(name: str, devices: Mapping[int, LinkInfo]) -> set[int]:
-    """Return the ifindexes of a device and of any bridge or bond above it, which would hold its address.
+    """Return the ifindexes of a device and of any bridge or bond that the device is a port of.
 
-    ``name`` may be an alternative name.
+    The bridge or bond is included because it normally holds the address. ``name`` may be an alternative name.
     """
     named = linkdump.find(devices.values(), name)
     index = named.ifindex if named else 0
@@ -127,7 +135,7 @@ def _told(
 
 
 def _own_prefixes(routes: Iterable[hostroutes.RouteInfo], excluded: set[int]) -> tuple[str, ...]:
-    """Return the prefixes that the host itself routes, excluding meshd's networks."""
+    """Return the destination prefixes of the host's routes, excluding meshd's networks."""
     networks = {
         ipaddress.ip_network((route.ip, route.prefix), strict=False)
         for route in routes

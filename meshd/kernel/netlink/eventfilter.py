@@ -23,15 +23,16 @@ _JUMP_EQ, _JUMP_ANY, _RETURN = 0x15, 0x45, 0x06
 _WHOLE, _NOTHING = 0xFFFFFFFF, 0
 _TYPE_AT, _PORT_AT, _FAMILY_AT, _IFINDEX_AT, _PROTOCOL_AT = 4, 12, 16, 20, 21
 _STATE_AT, _FLAGS_AT = 24, 26
-_KERNEL = 0  # the port id in events that the kernel itself causes
+_KERNEL = 0  # the sender's netlink port id in events that the kernel itself causes
 _SO_ATTACH_FILTER = 26
 
 
 def program(port_id: int, filled: int = 0) -> list[Instruction]:
     """Build the filter. Each jump offset is the number of instructions to skip.
 
-    The filter drops events for new neighbour entries that the socket ``port_id`` wrote or that the kernel
-    learned. It also drops events for new FDB entries on the ifindex ``filled``, and for foreign routes.
+    The filter drops the event for a new neighbour entry if the kernel learned the entry, or if our socket
+    (with the netlink port id ``port_id``) wrote it. It also drops the events for new FDB entries on the
+    ifindex ``filled``, and for other programs' routes.
     """
     return [
         Instruction(_LD_HALF, 0, 0, _TYPE_AT),
@@ -48,7 +49,7 @@ def program(port_id: int, filled: int = 0) -> list[Instruction]:
         Instruction(_JUMP_ANY, 7, 0, _as_read("=H", NUD_NOARP | NUD_PERMANENT)),
         Instruction(_LD_BYTE, 0, 0, _FLAGS_AT),
         Instruction(_JUMP_ANY, 5, 4, NTF_EXT_LEARNED),
-        # The event is a new FDB entry: drop it if its device is ``filled``.
+        # The event is a new FDB entry. Drop it if it is for the device that we are filling in bulk.
         Instruction(_LD_WORD, 0, 0, _IFINDEX_AT),
         Instruction(_JUMP_EQ, 2, 3, _as_read("=I", filled)),
         # The event is a route change: keep it only if it has our protocol number.

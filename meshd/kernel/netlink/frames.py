@@ -11,7 +11,8 @@ REPLACE, EXCL, CREATE, APPEND = 0x100, 0x200, 0x400, 0x800
 DUMP = 0x300
 CAPPED, ACK_TLVS = 0x100, 0x200
 NLMSGERR_ATTR_MSG = 1
-NESTED, TYPE_MASK = 0x8000, 0x3FFF  # the top two bits of an attribute's type flag nesting and byte order
+# The top two bits of an attribute's type are flags for nesting and byte order. TYPE_MASK clears them.
+NESTED, TYPE_MASK = 0x8000, 0x3FFF
 
 HEADER = struct.Struct("=IHHII")  # length, type, flags, sequence, port id
 HEADER_BYTES = HEADER.size
@@ -66,12 +67,12 @@ def attributes(data: bytes | memoryview, start: int = 0, end: int = 0) -> dict[i
 
 
 def within(found: Mapping[int, bytes], kind: int) -> dict[int, bytes]:
-    """Return the attributes that are nested in the attribute ``kind``; none if it is missing."""
+    """Return the attributes that are nested in the attribute ``kind``, or {} if that attribute is missing."""
     return attributes(found[kind]) if kind in found else {}
 
 
 def array(data: bytes) -> Iterator[bytes]:
-    """Yield the values of attributes that share a type. ``attributes`` would keep only the last."""
+    """Yield the value of every attribute in ``data``, even if several attributes have the same type."""
     start = 0
     while start + 4 <= len(data) and (size := ATTRIBUTE.unpack_from(data, start)[0]) >= 4:
         yield data[start + 4 : start + size]

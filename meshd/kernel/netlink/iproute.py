@@ -15,7 +15,8 @@ from meshd.errors import KernelError
 def connect() -> Iterator[Any]:
     """Yield a pyroute2.IPRoute in the calling thread's namespace. Its errors are raised as KernelError.
 
-    IPRoute blocks while it runs an asyncio loop of its own, so use it only on the kernel thread.
+    IPRoute blocks while it runs an asyncio loop of its own, so use it only on the worker thread for kernel
+    calls.
     """
     import pyroute2
 

@@ -37,7 +37,7 @@ class _Mmsghdr(ctypes.Structure):
     _fields_ = (("hdr", _Msghdr), ("len", ctypes.c_uint))
 
 
-# Reads the ``len`` field of an _Mmsghdr without creating a ctypes object for each message.
+# Reads the received length from a struct mmsghdr, without creating a ctypes object for each message.
 _LENGTH = struct.Struct(f"={_Mmsghdr.len.offset}xI{ctypes.sizeof(_Mmsghdr) - _Mmsghdr.len.offset - 4}x")
 
 
@@ -53,7 +53,10 @@ class Receiver:
             message.hdr.iovlen = 1
 
     def queued(self) -> Iterator[bytes]:
-        """Yield datagrams until the socket's queue is empty. Raises OSError, also if one is too large."""
+        """Yield datagrams until the socket's queue is empty.
+
+        Raises OSError if receiving fails, or if a datagram is larger than its buffer.
+        """
         messages, size = self._messages, self._size
         # With MSG_TRUNC, the kernel reports a datagram's real length even if it was truncated.
         flags = socket.MSG_DONTWAIT | socket.MSG_TRUNC

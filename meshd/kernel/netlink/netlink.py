@@ -19,7 +19,8 @@ from meshd import config
 from meshd.errors import KernelError
 from meshd.kernel.netlink import frames, mmsg
 
-# Receive buffer of a request socket. A batch of errors, 1 KiB each, overflows the default 208 KiB.
+# The size of a request socket's receive buffer. The default, 208 KiB, would overflow if a whole batch of
+# requests failed, because each error reply takes 1 KiB.
 NETLINK_COMMAND_RCVBUF_BYTES = 4 * 1024 * 1024
 NETLINK_DUMP_TRIES = 4  # attempts at a dump that concurrent changes keep interrupting
 NETLINK_REPLY_S = 10.0  # receive timeout; the kernel answers at once, so a missing answer has been lost
@@ -96,7 +97,9 @@ class Netlink:
         self._sock.setsockopt(socket.SOL_SOCKET, SO_RCVTIMEO, struct.pack("@ll", seconds, micros))
         with suppress(OSError):  # before Linux 4.20, the filters in dump requests are ignored
             self._sock.setsockopt(SOL_NETLINK, NETLINK_GET_STRICT_CHK, 1)
-        self.port_id: int = self._sock.getsockname()[0]  # the events of this socket's changes carry this id
+        # The socket's netlink port id. The kernel puts it into the events for changes made through this
+        # socket.
+        self.port_id: int = self._sock.getsockname()[0]
         self._next = 1
         self._buffer = bytearray(_RECEIVE_BYTES)
 
@@ -123,8 +126,8 @@ class Netlink:
     def index_of(self, name: str) -> int | None:
         """Return a device's ifindex, or None if there is no such device. Raises KernelError.
 
-        The ioctl takes no lock and is cheap, unless the device is missing: then the kernel tries to load a
-        module (net/core/dev_ioctl.c, dev_load).
+        The lookup is an ioctl that takes no lock and is cheap. But if the device is missing, the kernel tries
+        to load a module of that name, which is slow (net/core/dev_ioctl.c, dev_load).
         """
         try:
             found = fcntl.ioctl(self._sock, SIOCGIFINDEX, _IFREQ.pack(name.encode(), 0))
@@ -137,7 +140,8 @@ class Netlink:
     def transact(self, messages: Sequence[bytes]) -> list[KernelError | None]:
         """Send requests, and return each one's error or None. A failed request does not stop the others.
 
-        Only the last request of a batch asks for an acknowledgement, which is 1.5-2 times as fast.
+        Only the last request of a batch asks for an acknowledgement. That is 1.5-2 times as fast as having
+        every request acknowledged.
         """
         answers: list[KernelError | None] = [None] * len(messages)
         for start, batch in _batches(messages):
@@ -154,9 +158,9 @@ class Netlink:
     def atomically(self, messages: Sequence[bytes], begin: bytes, end: bytes) -> list[KernelError]:
         """Send nf_tables requests as one transaction between ``begin`` and ``end``, and return any errors.
 
-        Requests that exceed NETLINK_BATCH_BYTES are split into several transactions, which stop at the first
-        one that fails. The last request asks for the acknowledgement, because kernels before 6.10 never
-        acknowledge ``end``.
+        If the requests exceed NETLINK_BATCH_BYTES, they are split into several transactions, and none is sent
+        after one has failed. The acknowledgement is requested on the last request and not on ``end``, because
+        kernels before 6.10 never acknowledge ``end``.
         """
         for _, batch in _batches(messages):
             first = self._number(len(batch) + 2)
@@ -188,9 +192,9 @@ class Netlink:
     def dump(self, message: bytes, *, settled: bool = True) -> list[bytes]:
         """Send a dump request, and return the received buffers (see ``frames.split``). Raises KernelError.
 
-        A dump that a concurrent change interrupts may lack entries, so it is retried. If every attempt is
-        interrupted, that is an error unless ``settled`` is False. In that case the buffers of all attempts
-        are returned, oldest first, and may include objects that no longer exist.
+        If a concurrent change interrupts a dump, objects may be missing from it, so the dump is retried. If
+        every attempt is interrupted, the default is to raise. With ``settled=False``, the buffers of all
+        attempts are returned instead, oldest first. They may include objects that no longer exist.
         """
         read: list[bytes] = []
         for _ in range(NETLINK_DUMP_TRIES):
@@ -243,7 +247,10 @@ class Netlink:
         return self._ask(bytearray(b"".join(batch)), [*map(len, batch)])
 
     def _ask(self, data: bytearray, sizes: Sequence[int], cut: int = 0) -> _Answers:
-        """Send concatenated requests and read the answers. A nonzero ``cut`` is the size of each send."""
+        """Send concatenated requests and read the answers.
+
+        If ``cut`` is not 0, ``data`` is sent as datagrams of ``cut`` bytes each.
+        """
         first = self._number(len(sizes))
         _number_all(data, sizes, first)
         data[len(data) - sizes[-1] + 6] |= frames.ACK
@@ -267,8 +274,8 @@ class Netlink:
     def _drain(self, answers: _Answers) -> None:
         """Read all queued messages.
 
-        After an overflow, the kernel drops every message until the queue is empty (net/netlink/af_netlink.c,
-        NETLINK_S_CONGESTED).
+        This is necessary after the receive buffer has overflowed, because the kernel then drops every new
+        message until the queue is empty (net/netlink/af_netlink.c, NETLINK_S_CONGESTED).
         """
         while True:
             try:
@@ -285,11 +292,17 @@ class Netlink:
         return first
 
     def send(self, data: bytes | bytearray) -> None:
-        """Send requests unchanged. Their answers are queued when this returns. Raises OSError."""
+        """Send packed requests as they are. Raises OSError.
+
+        When this method returns, the kernel's answers are already in the socket's queue.
+        """
         self._sock.sendto(data, (0, 0))
 
     def _receive(self, flags: int = 0) -> bytes | None:
-        """Receive one datagram. If it does not fit, enlarge the buffer for the next and return None."""
+        """Receive one datagram.
+
+        If it is too large, it is lost: enlarge the receive buffer and return None.
+        """
         size = self._sock.recv_into(self._buffer, 0, flags | socket.MSG_TRUNC)
         if size > len(self._buffer):
             self._buffer = bytearray(size * 2)
@@ -298,7 +311,10 @@ class Netlink:
 
 
 def dump_unless(link: Netlink, message: bytes, absent: Container[int]) -> list[bytes]:
-    """Like Netlink.dump, but return nothing if the errno is in ``absent``: the kernel has no such objects."""
+    """Like Netlink.dump, but return [] if the dump fails with an errno in ``absent``.
+
+    ``absent`` lists the errnos that mean that the kernel has no such objects.
+    """
     try:
         return link.dump(message)
     except KernelError as error:
@@ -321,7 +337,7 @@ def first_of_dump(message: bytes) -> bytes:
 
 
 class DumpPiece(NamedTuple):
-    """A received buffer of a dump, without the message that ends it."""
+    """One received buffer of a dump. The end marker (NLMSG_DONE) is removed from its messages."""
 
     messages: bytes
     interrupted: bool
@@ -343,7 +359,8 @@ def dump_piece(chunk: bytes) -> DumpPiece:
 def _number_all(data: bytearray, sizes: Sequence[int], first: int) -> None:
     """Write consecutive sequence numbers into concatenated requests.
 
-    If all have the same length, as in a bulk write of FDB entries, slice assignment is 8 times as fast.
+    If all requests have the same length, as in a bulk write of FDB entries, the numbers are written by slice
+    assignment, which is 8 times as fast as a loop.
     """
     size = sizes[0]
     if sizes.count(size) == len(sizes):

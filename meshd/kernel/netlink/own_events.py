@@ -20,34 +20,42 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from meshd.plan.changes.devices import differing
 from meshd.plan.objects import Link
 
-# The most events that we expect at once for our own FDB, neighbour and address changes. At this limit we
-# forget them all, and they count as other programs' changes when they arrive.
+# The most events for our own FDB, neighbour and address changes that we wait for at once. At this limit we
+# stop waiting for all of them. If they still arrive, they count as other programs' changes.
 ECHOES_MAX = 200_000
 # For this long after we change a device, its events count as ours. Creating 500 devices takes 0.2 s.
 ECHO_DEVICE_S = 2.0
 
 _CHILDREN = 8
 
-# The sizes at which the dicts of expected events (for entries, and for devices) are cleaned up. A dict that
-# stays large is next cleaned at twice its new size.
+# The sizes at which unneeded keys are removed from the two dicts of expected events. The first size is for
+# FDB, neighbour and address events, and the second for device events. If a dict is still large after a
+# cleanup, the next cleanup happens when its size has doubled.
 _SORTS_MAX, _DEVICES_MAX = 4096, 1024
 
 Lead = int | bytes | None
 RowNote = tuple[str, bool, int, bytes, Lead]
-"""An expected event: (kind of entry, True if added or False if deleted, ifindex, MAC or IP, value)."""
+"""An event that we expect for an FDB entry, a neighbour entry or an IP address.
+
+The fields are (kind of object, True if added or False if deleted, ifindex, MAC or IP, value). The value is an
+FDB entry's remote VTEP or nexthop id, an address's prefix length, or None.
+"""
 
 
 class OwnEvents:
-    """Remembers meshd's own kernel changes, so that their netlink events are not taken for foreign ones."""
+    """Remembers meshd's kernel changes, so that their netlink events are not attributed to other programs."""
 
     def __init__(self) -> None:
         self.listens = False  # whether anyone reads kernel events; if not, our changes are not remembered
-        self.at_work = False  # ops are being applied right now
+        self.at_work = False  # whether the worker thread is applying changes to the kernel right now
         self.fill: Callable[[int], None] | None = None
-        """Given an ifindex, makes the socket filter drop its new FDB entries' events. 0 ends that."""
+        """A callback that makes the socket filter drop the events for new FDB entries on one device.
+
+        It takes the device's ifindex, or 0 to stop dropping events.
+        """
         self._rows: dict[tuple[str, bool, int, Lead], set[bytes]] = {}
-        # How many events we have expected, and how many have arrived. The worker thread increments the first
-        # counter and the event loop the second.
+        # ``_noted`` counts the events that we have expected, and ``_taken`` those that have arrived. The
+        # worker thread increments the first, and the event loop the second.
         self._noted = self._taken = 0
         self._sorts_max = _SORTS_MAX
         self._devices: dict[str, tuple[Link | None, float]] = {}
@@ -63,8 +71,8 @@ class OwnEvents:
     def child(self, process_id: int) -> None:
         """Register the pid of an nft process that we started.
 
-        The kernel uses the pid as the port id of the process's first netlink socket. Only the latest pids are
-        kept, because pids are reused.
+        The kernel uses a process's pid as the port id of its first netlink socket, so the pid identifies
+        nft's events. Only the latest pids are kept, because pids are reused.
         """
         self._children.append(process_id)
 
@@ -87,18 +95,22 @@ class OwnEvents:
             fill(0)
 
     def row(self, note: RowNote) -> None:
-        """Expect the event for an entry that we are about to write or delete."""
+        """Expect the event for an FDB entry, neighbour entry or address that we are about to change."""
         sort, put, index, address, lead = note
         self.run(sort, put, index, (address,), lead)
 
     def rows(self, notes: Iterable[RowNote]) -> None:
-        """Expect the events for several entries that we are about to write or delete."""
+        """Expect the events for FDB entries, neighbour entries or addresses that we are about to change."""
         if self.listens:
             for note in notes:
                 self.row(note)
 
     def run(self, sort: str, put: bool, index: int, addresses: Collection[bytes], lead: Lead) -> None:
-        """Expect the events for entries of one kind on one device that all have the value ``lead``."""
+        """Expect the events for many FDB entries, neighbour entries or addresses on the ifindex ``index``.
+
+        ``sort`` is their kind, and ``put`` is False for deletions. ``addresses`` holds their MACs or IPs.
+        ``lead`` is the value that they all have, such as the remote VTEP of FDB entries.
+        """
         if not self.listens:
             return
         if self._noted - self._taken >= ECHOES_MAX:
@@ -117,7 +129,10 @@ class OwnEvents:
     def runs(
         self, sort: str, put: bool, index: int, addresses: Sequence[bytes], leads: Sequence[Lead]
     ) -> None:
-        """Expect the events for entries of one kind on one device, each with its own value in ``leads``."""
+        """Expect the events for many FDB entries on the ifindex ``index`` that point to different hosts.
+
+        ``addresses`` holds the entries' MACs, and ``leads`` the remote VTEP for each MAC.
+        """
         if self.listens:
             by_lead: dict[Lead, list[bytes]] = {lead: [] for lead in leads}
             for address, lead in zip(addresses, leads, strict=True):
@@ -126,7 +141,7 @@ class OwnEvents:
                 self.run(sort, put, index, some, lead)
 
     def take_row(self, note: RowNote) -> bool:
-        """Return whether an entry's event was expected, and so is ours. It is then no longer expected."""
+        """Return whether an FDB, neighbour or address event was expected, and if so stop expecting it."""
         sort, put, index, address, lead = note
         noted = self._rows.get((sort, put, index, lead))
         if not noted or address not in noted:
@@ -136,14 +151,16 @@ class OwnEvents:
         return True
 
     def device(self, name: str, final: Link | None) -> None:
-        """Expect events for a device that we are about to change to ``final``, or to delete (None).
+        """Expect events for a device that we are about to change or delete.
 
-        If the kernel refuses the change, no event arrives and the note expires.
+        ``final`` is the device's desired state, or None for a deletion. If the kernel refuses the change, no
+        event arrives, and the expectation expires after ECHO_DEVICE_S.
         """
         if self.listens:
             now = time.monotonic()
             if len(self._devices) >= self._devices_max:
-                noted = self._devices.copy()  # atomic, because the other thread removes notes concurrently
+                # copy first, because the event loop's thread removes keys concurrently
+                noted = self._devices.copy()
                 self._devices = {each: noted[each] for each in noted if noted[each][1] >= now}
                 self._devices_max = max(_DEVICES_MAX, 2 * len(self._devices))
             self._until = now + ECHO_DEVICE_S
@@ -154,9 +171,10 @@ class OwnEvents:
         return self.at_work or (bool(self._devices) and time.monotonic() <= self._until)
 
     def take_device(self, name: str, state: Link | None) -> bool:
-        """Return whether we caused a device event. ``state`` is the new state, or None if it was deleted.
+        """Return whether we caused a device event. ``state`` is the device's new state, or None if deleted.
 
-        Once the device is as we requested, further events count as foreign.
+        Once the device has reached the state that we requested, further events count as other programs'
+        changes.
         """
         final, until = self._devices.get(name, (None, 0.0))
         if time.monotonic() > until:
@@ -168,11 +186,14 @@ class OwnEvents:
         return True
 
     def leaving(self, name: str) -> bool:
-        """Return whether we are deleting a device, which also deletes its entries and addresses."""
+        """Return whether we are deleting a device, which also deletes its addresses and FDB entries."""
         final, until = self._devices.get(name, (None, 0.0))
         return final is None and time.monotonic() <= until
 
     def forget(self) -> None:
-        """Stop expecting any events. Call this after an overflow, which may have lost them."""
+        """Stop expecting any events.
+
+        Call this after the event socket overflowed, because they may be lost.
+        """
         self._rows, self._noted, self._taken = {}, 0, 0
         self._devices.clear()

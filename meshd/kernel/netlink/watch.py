@@ -1,4 +1,4 @@
-"""An asynchronous stream of the kernel's change events in our namespace, each marked as ours or foreign.
+"""An asynchronous stream of the kernel's change events in our namespace. Each says if meshd caused it.
 
 The stream omits:
 
@@ -34,7 +34,9 @@ from meshd.plan.changes.rowevents import EntryEvent, RowKey
 from meshd.plan.objects import FdbTarget, Link, NeighKey
 
 NETLINK_RCVBUF_BYTES = 64 * 1024 * 1024  # the event socket's receive buffer; holds 100,000 events
-EVENT_GATHER_S = 0.005  # while we make changes, wait this long so that their events are read in batches
+# While meshd is changing the kernel, wait this long before each read, so that the resulting events are read
+# in batches.
+EVENT_GATHER_S = 0.005
 EVENTS_PER_READ = 256  # events read before yielding to the event loop; each takes 6 us
 
 What = Literal["link", "fdb", "neighbour", "address", "route", "firewall"]
@@ -46,7 +48,9 @@ _GROUPS = (
     RTNLGRP_LINK, RTNLGRP_NEIGH, RTNLGRP_IPV4_IFADDR, RTNLGRP_IPV6_IFADDR, RTNLGRP_IPV4_ROUTE,
     RTNLGRP_IPV6_ROUTE, RTNLGRP_IPV6_RULE,
 )  # fmt: skip
-_TABLE_NAME = 1  # NFTA_{TABLE_NAME,CHAIN_TABLE,RULE_TABLE,SET_TABLE,SET_ELEM_LIST_TABLE,OBJ_TABLE}
+# The number of the attribute that names the table, which is the same in all nftables events:
+# NFTA_{TABLE_NAME,CHAIN_TABLE,RULE_TABLE,SET_TABLE,SET_ELEM_LIST_TABLE,OBJ_TABLE}.
+_TABLE_NAME = 1
 _CHAIN_CHANGES = (3, 5)  # NFT_MSG_NEWCHAIN, NFT_MSG_DELCHAIN
 _CHAIN_NAME, _CHAIN_HOOK = 3, 4
 _RECEIVE_BYTES = 1 << 16
@@ -56,8 +60,8 @@ class KernelEvent(msgspec.Struct, frozen=True):
     """A change to one kernel object."""
 
     what: What
-    # The ifindex and name of the affected device, if any. An FDB entry on a port that is not ours is
-    # attributed to the port's bridge.
+    # The ifindex and name of the affected device, if any. If an FDB entry is on another program's port of one
+    # of our bridges, the affected device is the bridge.
     index: int = 0
     name: str = ""
     gone: bool = False  # the object was deleted
@@ -73,10 +77,10 @@ class Overrun(msgspec.Struct, frozen=True):
 class Watch:
     """A subscription to kernel events. Use it as ``with Watch(echoes) as watch: async for event in watch``.
 
-    Events are queued from the moment of construction, for the namespace that was current then. Events for our
-    own changes are omitted unless ``own`` is true. ``port_id`` identifies our request socket, so that the
-    kernel can filter out some of those events. ``table`` is the name of our nftables tables. Raises
-    KernelError.
+    The subscription starts on construction, in the namespace that is current then. Events for meshd's own
+    changes are omitted unless ``own`` is true. ``port_id`` is the netlink port id of our request socket, by
+    which a socket filter drops some of those events early. ``table`` is the name of our nftables tables.
+    Raises KernelError.
     """
 
     def __init__(
@@ -131,8 +135,8 @@ class Watch:
     async def _look_again(self) -> None:
         """Reload the list of devices after events were lost.
 
-        Reading 1,000 devices takes 50 ms, so it runs in a thread. The socket is opened on this thread, which
-        is in the right namespace.
+        Reading 1,000 devices takes 50 ms, so a helper thread does the reading. The socket is opened on the
+        calling thread, because a helper thread may be in another network namespace.
         """
         with contextlib.suppress(OSError, KernelError):  # retried when the next events arrive
             self._know(await trio.to_thread.run_sync(_read_devices, netlink.Netlink()))
@@ -181,8 +185,8 @@ class Watch:
                     self._queue.append(Overrun())
                     continue
                 if parse == self._nftables and not self._own and self._is_from_us(self._buffer):
-                    # Skip the events of our own nftables transaction without parsing them. There is one per
-                    # set element, and a container may publish thousands of ports.
+                    # Skip the events of our own nftables transaction without parsing them. The kernel sends
+                    # an event for each set element, and a container may publish thousands of ports.
                     continue
                 chunk = bytes(memoryview(self._buffer)[:size])
                 for kind, _, start, end in frames.split(chunk):
@@ -206,7 +210,7 @@ class Watch:
             name = self._name(index)
             mine = mine or (gone and self._echoes.leaving(name))
             return KernelEvent("route", index, name, gone, mine) if index else None
-        if kind in (rules.RTM_NEWRULE, rules.RTM_DELRULE):  # a new rule may bypass the WireGuard tunnel
+        if kind in (rules.RTM_NEWRULE, rules.RTM_DELRULE):  # a new routing rule may bypass WireGuard
             return KernelEvent("route", gone=kind == rules.RTM_DELRULE, mine=mine)
         if kind in (addresses.RTM_NEWADDR, addresses.RTM_DELADDR):
             address = addresses.parse_one(chunk[start + frames.HEADER_BYTES : end])
@@ -229,11 +233,13 @@ class Watch:
             # or flags. Ignore that event, because it would look like another program's change.
             return None
         lasting = row.state & (rows.NUD_NOARP | rows.NUD_PERMANENT) or row.flags & rows.NTF_EXT_LEARNED
-        # Our VXLAN devices do not learn, so any entry with a remote address was written by a program.
+        # Our VXLAN devices have MAC learning off, so an FDB entry with a remote address must have been
+        # written by a program.
         lasting = lasting or (fdb and row.dst is not None)
         port_id = frames.HEADER.unpack_from(message)[4]
-        # Ignore entries that the kernel learned or added itself. But always report a neighbour entry that a
-        # process changed (``port_id`` is set) or that was deleted: a deletion does not show whose it was.
+        # Ignore entries that the kernel learned or added itself. There are two exceptions, both for neighbour
+        # entries. A change that a process made (``port_id`` is set) is reported. So is a deletion, because
+        # its event does not show whether the entry was ours.
         if self._is_the_kernels(row) or not (lasting or (not fdb and (port_id or not put))):
             return None
         if fdb:
@@ -249,7 +255,7 @@ class Watch:
         return KernelEvent("fdb" if fdb else "neighbour", index, self._name(index), not put, mine, key, told)
 
     def _is_the_kernels(self, row: rows.Row) -> bool:
-        """Return whether the kernel added an entry itself, for a multicast filter or a port's own MAC."""
+        """Return whether the kernel added an entry itself, for a multicast MAC or a device's own MAC."""
         if row.mac[:1] and row.mac[0] & 1 and not row.dst:
             return True
         own = row.master and row.state & rows.NUD_PERMANENT and not row.flags & rows.NTF_EXT_LEARNED
@@ -262,7 +268,10 @@ class Watch:
         return rows.fdb_target(row, self._devices[row.ifindex].kind) if row.ifindex in self._ours else None
 
     def _link(self, gone: bool, mine: bool, chunk: bytes, start: int, end: int) -> KernelEvent | None:
-        """Update the cached device, and return an event only if a property that we manage has changed."""
+        """Update our cached copy of a device.
+
+        Return an event only if a property that we manage has changed.
+        """
         if chunk[start + frames.HEADER_BYTES] == rows.AF_BRIDGE:
             index, port = linkdump.parse_port(chunk, start, end)
             known = self._devices.get(index)
@@ -299,14 +308,14 @@ class Watch:
         if kind >> 8 != nftelements.SUBSYSTEM or kind & 0xFF == nftsocket.NFT_MSG_NEWGEN:
             return None
         said = frames.attributes(chunk, start + frames.HEADER_BYTES + 4, end)
-        # A feature's table is named like our main table, plus "_" and a suffix.
+        # The nftables table of a feature has our main table's name, followed by "_" and a suffix.
         ours = frames.text(said.get(_TABLE_NAME)).partition("_")[0] == self._table
         if not ours and not self._is_forward_chain(kind & 0xFF, said, chunk[start:end]):
             return None
         return KernelEvent("firewall", mine=self._is_from_us(chunk, start))
 
     def _is_forward_chain(self, kind: int, said: dict[int, bytes], message: bytes) -> bool:
-        """Return whether a change to a foreign table may affect a forward chain or our accept rules."""
+        """Return whether a change in another firewall may affect a forward chain or our accept rules."""
         if kind in _CHAIN_CHANGES:
             return _CHAIN_HOOK in said or frames.text(said.get(_CHAIN_NAME)) == forwardaccepts.DOCKER_USER
         return forwardaccepts.PURPOSE.encode() in message
@@ -322,8 +331,8 @@ def _read_devices(link: netlink.Netlink) -> list[linkdump.LinkInfo]:
 
 
 def _lost_its_name(before: str, now: str) -> bool:
-    """Return whether one of our devices was renamed to a foreign name.
+    """Return whether one of our devices was renamed to a name that does not follow meshd's naming scheme.
 
-    veth peers do not count, because they are renamed when they move into a container.
+    The container ends of veth pairs do not count, because they are renamed when they move into a container.
     """
     return names.is_ours(before) and not before.startswith(names.PEER) and not names.is_ours(now)

@@ -35,7 +35,8 @@ def request(kind: int, flags: int, addr: Addr, ifindex: int, more: bytes = b"") 
 def put(addrs: Iterable[Addr], index: Mapping[str, int]) -> list[bytes]:
     """Pack create-or-replace requests.
 
-    IPv6 addresses skip duplicate address detection, because every host has the gateway's address.
+    IPv6 addresses skip duplicate address detection, because all hosts deliberately have the same gateway
+    address on their bridges.
     """
     how = frames.CREATE | frames.REPLACE
     return [
@@ -45,7 +46,11 @@ def put(addrs: Iterable[Addr], index: Mapping[str, int]) -> list[bytes]:
 
 
 def put_expiring(addr: Addr, ifindex: int, seconds: int) -> bytes:
-    """Pack a request for an IPv6 address that expires after ``seconds`` and lacks our protocol number."""
+    """Pack a request that adds an IPv6 address which expires after ``seconds``.
+
+    The address does not get meshd's protocol number (IFA_PROTO), which marks the addresses that the
+    reconciler manages.
+    """
     lifetimes = frames.attribute(IFA_CACHEINFO, struct.pack("=4I", seconds, seconds, 0, 0))
     return request(RTM_NEWADDR, frames.CREATE | frames.REPLACE, addr, ifindex, NODAD + lifetimes)
 
@@ -69,7 +74,7 @@ class AddressInfo(NamedTuple):
     prefix: int
     scope: int
     flags: int
-    protocol: int | None  # IFA_PROTO, or None if the kernel does not report it
+    protocol: int | None  # who added the address (IFA_PROTO), or None if the kernel does not report it
 
     @property
     def lasting(self) -> bool:
@@ -78,7 +83,10 @@ class AddressInfo(NamedTuple):
 
 
 def read(link: netlink.Netlink, family: int = socket.AF_UNSPEC) -> list[AddressInfo]:
-    """Read the addresses of all devices, possibly including one just deleted. Raises KernelError."""
+    """Read the addresses of all devices. Raises KernelError.
+
+    The result may include an address that has just been deleted.
+    """
     return [*dict.fromkeys(parse(link.dump(dump_request(family), settled=False)))]
 
 
@@ -105,7 +113,10 @@ def unmarked(link: netlink.Netlink, addrs: Iterable[Addr], index: Mapping[str, i
 
 
 def reports_protocols(everything: Iterable[AddressInfo]) -> bool:
-    """Return whether the kernel reports who added an address, judging by all addresses of the namespace."""
+    """Return whether this kernel reports who added an address (IFA_PROTO).
+
+    ``everything`` holds all addresses of the namespace. The answer is yes if any of them has that attribute.
+    """
     return any(seen.protocol is not None for seen in everything)
 
 

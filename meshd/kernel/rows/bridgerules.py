@@ -19,8 +19,9 @@ _IGNORED = (errno.EEXIST, errno.ENOENT, errno.EAFNOSUPPORT, errno.EOPNOTSUPP)
 def ensure(link: netlink.Netlink, wanted: Set[str], ours: Set[str]) -> None:
     """Add the routing rules for the bridges in ``wanted``. Raises KernelError.
 
-    The rule for any other bridge is deleted if that bridge is in ``ours`` or no longer exists. The remaining
-    rules belong to another cluster on this host.
+    ``ours`` names bridges that are known to be this cluster's. The rule of a bridge that is not in ``wanted``
+    is deleted if the bridge is in ``ours`` or no longer exists. Any other rule is kept, because it belongs to
+    another cluster on this host.
     """
     found = _read(link)
     missing = {(family, name) for family in (socket.AF_INET, socket.AF_INET6) for name in wanted} - {*found}

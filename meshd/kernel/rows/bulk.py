@@ -12,7 +12,7 @@ from meshd.plan.objects import BROADCAST, FdbKey, FdbTarget, NeighKey
 
 
 class Run(NamedTuple):
-    """A buffer of requests for similar entries."""
+    """A buffer of netlink requests that write many similar FDB or neighbour entries."""
 
     data: bytearray  # the concatenated messages
     macs: Sequence[bytes]  # each entry's MAC
@@ -31,8 +31,8 @@ def put_fdb(
     if not alike or BROADCAST in macs:
         return None
     columns, leads = [(rows.FDB_MAC_AT, b"".join(macs))], list[bytes]()
-    # Test whether the entries point to different VTEPs. The first comparison is a shortcut, because ``count``
-    # is slow on unequal values.
+    # Test whether the entries point to different VTEPs. Comparing the first and the last entry is a shortcut,
+    # because ``list.count`` is slow when the values differ.
     if targets[-1] != targets[0] or targets.count(targets[0]) < len(targets):
         leads = [target.dst for target in targets if target.dst is not None]
         if len(leads) < len(keys) or keys[0].where != "self" or len(set(map(len, leads))) > 1:
@@ -58,7 +58,8 @@ def put_neigh(keys: Sequence[NeighKey], macs: Sequence[bytes], index: Mapping[st
 def _written(first: bytes, count: int, columns: Sequence[tuple[int, bytes]]) -> bytearray:
     """Repeat a message ``count`` times, and overwrite the fields that differ.
 
-    Each of ``columns`` is a field's offset in the message, and its concatenated values for all messages.
+    ``columns`` has a pair for each such field: the field's offset in the message, and the field's values for
+    all messages, concatenated.
     """
     data, size = bytearray(first * count), len(first)
     for at, values in columns:

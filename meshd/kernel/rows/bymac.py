@@ -39,9 +39,12 @@ def read(large: Set[str]) -> Iterator[bytes]:
 
 
 def _of_bridge(index: int) -> Iterator[tuple[bytes, list[bytes]]]:
-    """Dump the bridge's FDB entries for the port ``index``. Yield each netlink buffer with its MACs.
+    """Dump the bridge's FDB entries for the bridge port with the ifindex ``index``.
 
-    This uses a temporary socket, because closing the socket is the only way to abort a dump.
+    Yield each netlink buffer together with the MACs that it contains.
+
+    The dump is aborted where the port's own entries begin. That needs a temporary socket, because closing the
+    socket is the only way to abort a dump.
     """
     with closing(netlink.Netlink()) as link:
         link.begin_dump(rows.dump_request(rows.AF_BRIDGE, index))
@@ -56,7 +59,10 @@ def _of_bridge(index: int) -> Iterator[tuple[bytes, list[bytes]]]:
 
 
 def _asked(link: netlink.Netlink, index: int, macs: Sequence[bytes]) -> Iterator[bytes]:
-    """Look up these MACs in a device's FDB, and yield the raw answers. A missing MAC yields an error."""
+    """Look up these MACs in a device's FDB, and yield the raw answers.
+
+    For a MAC that is not in the FDB, the answer is a netlink error message.
+    """
     answers = mmsg.Receiver(link.fileno(), ASKED_AT_ONCE, ANSWER_BYTES)
     for start in range(0, len(macs), ASKED_AT_ONCE):
         link.send(b"".join(rows.get_fdb(index, macs[start : start + ASKED_AT_ONCE])))

@@ -17,14 +17,15 @@ _AGES = frames.ATTRIBUTE.pack(frames.ATTRIBUTE.size + _AGES_BYTES, 3)  # NDA_CAC
 _LENGTH = struct.Struct("=I")
 
 Found = tuple[FdbKey, FdbTarget | None, rows.Row]
-"""An FDB entry's key, its target (None if the entry is not ours), and its parsed form.
+"""An FDB entry from a dump, as (key, target, all parsed fields). The target is None if it is not ours.
 
-The parsed form may be that of a similar entry, so its MAC is not reliable.
+To save time, entries that differ only in their MAC share one object of parsed fields. So take the MAC from
+the key.
 """
 
 
 def read(chunks: Iterable[bytes], devices: Mapping[int, tuple[str, str]]) -> Iterator[Found]:
-    """Yield the entries on ``devices``, which maps each ifindex to the device's name and kind."""
+    """Yield the FDB entries on ``devices``, which maps each ifindex to the device's name and kind."""
     sorts: dict[bytes, tuple[str, Where, FdbTarget, rows.Row]] = {}
     known, length_at = sorts.get, _LENGTH.unpack_from
     for chunk in chunks:

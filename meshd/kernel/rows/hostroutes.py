@@ -14,7 +14,8 @@ from meshd.config import ROUTE_PROTOCOL
 from meshd.kernel.netlink import frames, netlink
 from meshd.plan.objects import Route
 
-ROUTE_METRIC = 7947  # the default metric of our routes; unusual, so we never replace a foreign route
+# The default metric of our routes. It is an unusual number, so that we never replace another program's route.
+ROUTE_METRIC = 7947
 
 RTM_NEWROUTE, RTM_DELROUTE, RTM_GETROUTE = 24, 25, 26
 RTA_DST, RTA_OIF, RTA_GATEWAY, RTA_PRIORITY, RTA_PREFSRC, RTA_MULTIPATH, RTA_TABLE = 1, 4, 5, 6, 7, 9, 15
@@ -34,7 +35,10 @@ def header(
 
 
 def unicast(ip: bytes, bits: int, protocol: int, *, on_link: bool) -> bytes:
-    """Pack the header of a unicast route to ``ip``. It is in the main table, unless RTA_TABLE follows."""
+    """Pack the header of a unicast route to ``ip``.
+
+    The route is in the main routing table, unless the caller appends an RTA_TABLE attribute.
+    """
     scope = RT_SCOPE_LINK if on_link else RT_SCOPE_UNIVERSE
     return header(
         frames.family(ip), bits, table=RT_TABLE_MAIN, protocol=protocol, scope=scope, kind=RTN_UNICAST
@@ -90,12 +94,12 @@ def read(
     link: netlink.Netlink, family: int, table: int = RT_TABLE_MAIN, protocol: int = 0
 ) -> list[RouteInfo]:
     """Read an address family's routes. A ``table`` or ``protocol`` of 0 selects all. Raises KernelError."""
-    absent = {errno.ENOENT}  # a table exists only once it has had a route
+    absent = {errno.ENOENT}  # the kernel creates a routing table only when its first route is added
     return parse(netlink.dump_unless(link, dump_request(family, table, protocol), absent), table)
 
 
 def parse(chunks: Iterable[bytes], only: int = RT_TABLE_MAIN) -> list[RouteInfo]:
-    """Parse the unicast routes in a dump, from the table ``only`` or, if that is 0, from all tables."""
+    """Parse the unicast routes in a dump. ``only`` selects one routing table, or all tables if it is 0."""
     found: list[RouteInfo] = []
     for head, said in frames.parse(chunks, RTM_NEWROUTE, RTMSG):
         family, prefix, _, _, table, protocol, _, kind, _ = head

@@ -1,4 +1,4 @@
-"""Maps ops on entries, addresses and routes to netlink requests, and to the events that they cause."""
+"""Maps ops on FDB and neighbour entries, addresses and routes to netlink requests and expected events."""
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
@@ -16,12 +16,14 @@ RunPacker = Callable[[Sequence[Any], Sequence[Any], Index], bulk.Run | None]
 class Messages(NamedTuple):
     """How to send a batch of ops of one type."""
 
-    # Packs one netlink message per op. It takes the ops' keys, or (key, value) pairs if ``run`` is set.
+    # A function that packs one netlink message per op. For ops that write FDB or neighbour entries it takes
+    # (key, value) pairs, and for all other ops only their keys.
     pack: Callable[[Iterable[Any], Index], list[bytes]]
-    # Packs many entries into one buffer for a bulk write, or returns None if they differ too much.
+    # A function that packs many FDB or neighbour entries into one buffer, and returns None if they differ too
+    # much. The field is None for ops that have no bulk write.
     run: RunPacker | None = None
-    # Lists the kernel events that the ops will cause, so that they are recognised as ours. None if netlink
-    # itself identifies the originator of these events.
+    # A function that lists the kernel events that the ops will cause, so that meshd recognises the events as
+    # its own. The field is None if the kernel names the sender in these events.
     events: Callable[[Sequence[Any], Index], Iterable[RowNote]] | None = None
 
 

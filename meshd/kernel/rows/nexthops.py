@@ -11,19 +11,23 @@ from collections.abc import Iterable
 from meshd.config import ROUTE_PROTOCOL, VXLAN_PORT
 from meshd.kernel.netlink import frames, netlink
 
-# Earlier versions' nexthop ids were this base plus 23 bits of hash(host id), plus 0x800000 for a group.
+# The base of the nexthop ids that earlier versions created. An id was this base plus 23 bits of hash(host
+# id), plus 0x800000 if the nexthop was a group.
 NEXTHOP_BASE = 0x6D000000
-# The base of the nexthop ids in a cluster with a non-default VXLAN port. Earlier versions added the port's 16
-# bits and 14 bits of hash(host id) to it.
+# The base of the nexthop ids that earlier versions created in a cluster with a non-default VXLAN port. An id
+# was this base plus the port's 16 bits and 14 bits of hash(host id).
 NEXTHOP_BASE_OTHERS = 0x80000000
 
 RTM_NEWNEXTHOP, RTM_DELNEXTHOP, RTM_GETNEXTHOP = 104, 105, 106
 NHA_ID, NHA_FDB = 1, 11
 
 NHMSG = struct.Struct("=BBBBI")  # family, scope, protocol, reserved, flags
-_UNSUPPORTED = {errno.EOPNOTSUPP, errno.EINVAL, errno.EPROTONOSUPPORT}  # before Linux 5.3
-_GROUP = 1 << 23  # set in the id of a nexthop group; the group's one member has the same id without it
-# Bit positions of the VXLAN port in a nexthop id: its low 9 bits start at bit 14, and the rest at bit 24.
+# the errors of kernels before 5.3, which have no nexthop objects
+_UNSUPPORTED = {errno.EOPNOTSUPP, errno.EINVAL, errno.EPROTONOSUPPORT}
+# The bit that is set in the id of a nexthop group. The group's only member has the same id without this bit.
+_GROUP = 1 << 23
+# Where the VXLAN port number is stored in a nexthop id. The port's low 9 bits start at bit 14 of the id, and
+# the port's other bits at bit 24.
 _PORT_HIGH_SHIFT, _PORT_LOW_BITS, _PORT_LOW_SHIFT = 24, 9, 14
 
 

@@ -52,7 +52,10 @@ FLAGS_AT = _ROW_BYTES - 2
 ATTRIBUTE_BYTES = frames.ATTRIBUTE.size
 FDB_MAC_AT = NEIGH_IP_AT = _ROW_BYTES + ATTRIBUTE_BYTES
 FDB_DST_AT = FDB_MAC_AT + 8 + ATTRIBUTE_BYTES
-"""Offsets of values in a message from put_fdb or put_neigh. MACs are padded to 8 bytes."""
+"""The byte offsets of the MAC, the neighbour's IP address and the remote VTEP in a packed request.
+
+A MAC is padded to 8 bytes.
+"""
 _U32 = struct.Struct("=I")
 _LLADDR = frames.ATTRIBUTE.pack(10, NDA_LLADDR)
 _NH_ID = frames.ATTRIBUTE.pack(8, NDA_NH_ID)
@@ -82,12 +85,12 @@ def _target(key: FdbKey, target: FdbTarget) -> tuple[int, int, bytes]:
 def put_fdb(
     rows: Iterable[tuple[FdbKey, FdbTarget]], index: Mapping[str, int], *, replace: bool = False
 ) -> list[bytes]:
-    """Pack create-or-replace requests. ``index`` must map every entry's device name to its ifindex.
+    """Pack requests that create or replace FDB entries. ``index`` maps device names to ifindexes.
 
     An entry in a VXLAN device's own FDB is replaced only if ``replace`` is set. Otherwise the request fails
-    with EEXIST, and kernel/apply.py examines the old entry. The reason: the VXLAN driver reports success but
-    does not replace a nexthop with an address, or a foreign entry with ours (drivers/net/vxlan,
-    vxlan_fdb_update_existing).
+    with EEXIST, and kernel/apply.py examines the old entry. That is needed because the VXLAN driver reports
+    success but keeps the old entry if that entry uses a nexthop or belongs to another program
+    (drivers/net/vxlan, vxlan_fdb_update_existing).
     """
     messages: list[bytes] = []
     add = messages.append
@@ -131,13 +134,13 @@ def del_fdb(keys: Iterable[FdbKey], index: Mapping[str, int]) -> list[bytes]:
 
 
 def get_fdb(ifindex: int, macs: Iterable[bytes]) -> list[bytes]:
-    """Pack lookups of individual ``self`` FDB entries on a device (Linux 5.0 or later)."""
+    """Pack a lookup of each MAC in a device's own FDB, not in its bridge's. Needs Linux 5.0."""
     head = _head(RTM_GETNEIGH, frames.REQUEST, _ROW_BYTES + 12, AF_BRIDGE, ifindex, 0, NTF_SELF) + _LLADDR
     return [head + mac + _PAD2 for mac in macs]
 
 
 def put_neigh(rows: Iterable[tuple[NeighKey, bytes]], index: Mapping[str, int]) -> list[bytes]:
-    """Pack create-or-replace requests for (key, 6-byte MAC)."""
+    """Pack requests that create or replace neighbour entries, each given as (key, 6-byte MAC)."""
     messages: list[bytes] = []
     made: dict[tuple[str, int], bytes] = {}
     for key, mac in rows:
@@ -181,11 +184,15 @@ class Row(NamedTuple):
     mac: bytes  # b"" if the entry has none
     dst: bytes | None  # a neighbour's IP address or an FDB entry's remote address, if any
     nhid: int | None
-    master: int  # the ifindex of the bridge that holds the entry, or 0 if it is in the device's own table
+    # The ifindex of the bridge whose FDB holds the entry, or 0 if the entry belongs to the device itself.
+    master: int
 
 
 def fdb_target(row: Row, kind: str) -> FdbTarget | None:
-    """Return the target of an FDB entry on a device of ``kind``, or None if it is not marked as ours."""
+    """Return where an FDB entry sends frames, or None if its flags show that meshd did not write it.
+
+    ``kind`` is the kind of the entry's device, such as "vxlan" or "veth".
+    """
     marked = row.flags & NTF_EXT_LEARNED
     if row.master and kind == "vxlan":
         return (_LOCAL if row.state & NUD_PERMANENT else _ON_PORT) if marked else None
@@ -196,7 +203,10 @@ def fdb_target(row: Row, kind: str) -> FdbTarget | None:
 
 @functools.lru_cache(_TARGETS_KEPT)
 def _leads_to(nhid: int | None, dst: bytes | None) -> FdbTarget:
-    """Return one shared object per target, because 100,000 entries point to only a few hosts."""
+    """Return a cached FdbTarget.
+
+    Sharing saves memory, because 100,000 FDB entries point to only a few hosts.
+    """
     return FdbTarget(nhid=nhid, dst=dst)
 
 
@@ -207,15 +217,16 @@ def fdb_key(row: Row, device: str) -> FdbKey:
 
 
 def neigh_mac(row: Row) -> bytes | None:
-    """Return a neighbour entry's MAC, or None if the entry is not marked as ours."""
+    """Return a neighbour entry's MAC, or None if the entry's flags show that meshd did not write it."""
     return row.mac if row.flags & NTF_EXT_LEARNED and row.state & NUD_PERMANENT else None
 
 
 def parse(chunk: bytes, only: Container[int] | None = None) -> Iterator[Row]:
-    """Yield the entries in a buffer. If ``only`` is given, other ifindexes are skipped without parsing.
+    """Yield the FDB and neighbour entries in a buffer. If ``only`` is given, other ifindexes are skipped.
 
-    FDB entries of a VLAN are skipped. A kernel built with CONFIG_BRIDGE_VLAN_FILTERING adds and deletes a
-    copy of each bridge entry for the port's default VLAN, which a bridge without filtering never uses.
+    FDB entries with a VLAN id are skipped too. They are duplicates: a kernel with
+    CONFIG_BRIDGE_VLAN_FILTERING copies each bridge entry for the port's default VLAN, and a bridge without
+    VLAN filtering never uses the copy.
     """
     unpack_row, unpack_attribute = _ROW.unpack_from, frames.ATTRIBUTE.unpack_from
     unpack_u32 = _U32.unpack_from

@@ -11,15 +11,17 @@ FRA_PROTOCOL, FRA_IP_PROTO, FRA_SPORT_RANGE, FRA_DPORT_RANGE = 21, 22, 23, 24
 FIB_RULE_IIF_DETACHED, FIB_RULE_FIND_SADDR = 0x8, 0x10000
 FR_ACT_TO_TBL = 1
 
-# The priority of our routing rules on the host: early enough that a VPN's rules cannot divert the packets. It
-# is not 0 or 1, because a rule that is added without a priority needs a free number below ours.
+# The priority of our routing rules on the host. It is early enough that a VPN's rules cannot divert the
+# packets. It is not 0 or 1, because the kernel gives a rule that is added without a priority the next lower
+# number, which must be free.
 PRIORITY = 53
-# systemd-networkd deletes other programs' rules unless they have this protocol.
+# An attribute that labels a routing rule as the kernel's. systemd-networkd deletes other programs' routing
+# rules unless they have this label.
 AS_KERNEL = frames.attribute(FRA_PROTOCOL, bytes((RTPROT_KERNEL,)))
 
 
 def request(kind: int, family: int, priority: int, table: int, match: bytes, **fields: int) -> bytes:
-    """Pack a request that adds (RTM_NEWRULE) or deletes (RTM_DELRULE) a rule that looks up ``table``.
+    """Pack a request that adds (RTM_NEWRULE) or deletes (RTM_DELRULE) a routing rule that looks up ``table``.
 
     ``match`` holds the rule's other attributes, and ``fields`` the arguments of hostroutes.header.
     """
@@ -31,5 +33,5 @@ def request(kind: int, family: int, priority: int, table: int, match: bytes, **f
 
 
 def read(link: netlink.Netlink, family: int = 0) -> Iterator[frames.Parsed]:
-    """Read the rules of one address family, or of all. Raises KernelError."""
+    """Read the routing rules of one address family, or of all families. Raises KernelError."""
     return frames.parse(link.dump(frames.request(RTM_GETRULE, 0, header(family))), RTM_NEWRULE, RTMSG)

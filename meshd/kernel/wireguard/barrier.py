@@ -43,16 +43,16 @@ from meshd.plan.tunnel import (
 RTA_SRC, RTA_IP_PROTO, RTA_DPORT = 2, 27, 29
 RTN_UNREACHABLE = 7
 
-FALLBACK_METRIC = 4_000_000_000  # any other route to the same prefix takes precedence
-# The MTU of the sink, the veth pair that discards tunnel packets while WireGuard is down. With a smaller MTU,
-# VXLAN would make containers lower their path MTU.
+FALLBACK_METRIC = 4_000_000_000  # so high that any other route to the same prefix takes precedence
+# The MTU of the veth pair that discards tunnel packets while WireGuard is down. If it were smaller than the
+# packets, the VXLAN device would tell containers to lower their path MTU.
 SINK_MTU = 65535
 
 _PUT = frames.CREATE | frames.REPLACE
 
 
 def send(link: netlink.Netlink, requests: Sequence[bytes], ignore: int = 0) -> None:
-    """Send netlink requests. Raise KernelError for the first failure, unless its errno is ``ignore``."""
+    """Send netlink requests, and raise KernelError for the first failure whose errno is not ``ignore``."""
     failures.check("its device or routes", link.transact(requests), {ignore})
 
 
@@ -66,7 +66,10 @@ class Barrier:
         self._netlink = link
 
     def present(self, want: Tunnel, device: int) -> set[str]:
-        """Return which of the tunnel's routes and rules exist. ``device`` is WireGuard's ifindex, or 0."""
+        """Return the names (plan/tunnel.py) of the tunnel's routes and routing rules that currently exist.
+
+        ``device`` is the ifindex of the WireGuard device, or 0 if the device is missing.
+        """
         sink = linkdump.get(self._netlink, want.sink)
         parts = {
             (RT_TABLE_MAIN, RTN_UNREACHABLE, 0): UNREACHABLE,
@@ -80,9 +83,10 @@ class Barrier:
         return found | {RULE} if ours == {priority} else found
 
     def put(self, want: Tunnel, parts: Collection[str], device: int = 0) -> None:
-        """Add the named routes and rules.
+        """Add those of the tunnel's routes and routing rules that ``parts`` names.
 
-        The route to the WireGuard device is added before the route that discards packets, so none is lost.
+        The route to the WireGuard device is added before the fallback route that discards packets, so that no
+        packet is discarded in between.
         """
         if UNREACHABLE in parts:
             send(self._netlink, [_fallback(hostroutes.RTM_NEWROUTE, _PUT, want.prefix)])
@@ -99,7 +103,7 @@ class Barrier:
             self._put_sink(want)
 
     def remove(self, sink: str, prefix: bytes) -> None:
-        """Delete the routing rule, the ``unreachable`` route and the veth pair that discards packets."""
+        """Delete the tunnel's routing rule, ``unreachable`` route and packet-discarding veth pair."""
         self._delete_sink(sink)
         try:
             priorities, _ = self._rules(prefix)
@@ -166,10 +170,11 @@ class Barrier:
                     yield in_table, kind, frames.number(route.get(RTA_OIF)) if kind == RTN_UNICAST else 0
 
     def _rules(self, prefix: bytes) -> tuple[set[int], int]:
-        """Return the current priorities of our rule ``to PREFIX lookup local``, and the one it should have.
+        """Return the current priorities of our rule ``to PREFIX lookup local``, and its desired priority.
 
-        If no other rule has priority 0, ours should. That does not affect rules that are added without a
-        priority, because the kernel numbers those from the second rule in its list.
+        If no other routing rule has priority 0, the desired priority is 0. That does not affect rules that
+        are later added without a priority, because the kernel derives their priority from the second rule in
+        its list.
         """
         ours, wanted = set[int](), 0
         for (_, bits, _, _, table, *_), rule in rules.read(self._netlink, socket.AF_INET6):
@@ -186,7 +191,11 @@ def _is_sink(seen: linkdump.LinkInfo) -> bool:
 
 
 def _fallback(kind: int, flags: int, prefix: bytes, sink: int = 0) -> bytes:
-    """Pack a request for a route that discards packets: to the ifindex ``sink``, or unreachable if 0."""
+    """Pack a request about a route that discards packets.
+
+    The route leads to the ifindex ``sink``, a veth on which nobody answers. If ``sink`` is 0, it is an
+    ``unreachable`` route.
+    """
     table, route_type = (LOCAL_TABLE, RTN_UNICAST) if sink else (RT_TABLE_MAIN, RTN_UNREACHABLE)
     body = hostroutes.header(
         socket.AF_INET6, PREFIX_BITS, table=table, protocol=ROUTE_PROTOCOL, kind=route_type

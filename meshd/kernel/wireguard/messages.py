@@ -58,7 +58,7 @@ class InKernel:
         return True
 
     def read(self, name: str) -> tuple[bytes, int, dict[bytes, SeenPeer]]:
-        """Return a device's public key, its port and its peers."""
+        """Return a WireGuard device's public key, UDP port and peers."""
         link = self._socket()
         return parse(link.dump(dump_request(self._family, name)))
 
@@ -79,7 +79,11 @@ class InKernel:
         failures.check("WireGuard", link.transact(pack(self._family)))
 
     def _socket(self) -> netlink.Netlink:
-        """Return the socket. On first use, open it and look up the family id, which is the message type."""
+        """Return the generic netlink socket.
+
+        The first call opens the socket and looks up WireGuard's family id, which requests use as their
+        message type.
+        """
         if self._netlink is None:
             with failures.converted("opening a netlink socket"):
                 self._netlink = netlink.Netlink(NETLINK_GENERIC)
@@ -135,7 +139,8 @@ def parse(
             key = said.get(WGDEVICE_A_PUBLIC_KEY, key)
             port = frames.number(said.get(WGDEVICE_A_LISTEN_PORT)) or port
             for peer in map(frames.attributes, frames.array(said.get(WGDEVICE_A_PEERS, b""))):
-                # If a peer's allowed IPs do not fit, the next message repeats its key with the rest.
+                # If a peer's allowed IPs do not fit into one message, the next message repeats the peer's
+                # public key with the remaining IPs.
                 begun = peers.get(peer[WGPEER_A_PUBLIC_KEY], {})
                 allowed = begun.get(WGPEER_A_ALLOWEDIPS, b"") + peer.get(WGPEER_A_ALLOWEDIPS, b"")
                 peers[peer[WGPEER_A_PUBLIC_KEY]] = begun | peer | {WGPEER_A_ALLOWEDIPS: allowed}

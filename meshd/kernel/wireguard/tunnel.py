@@ -41,7 +41,10 @@ class Wireguard:
         self._in_kernel.close()
 
     def kind(self, name: str) -> Kind:
-        """Return the implementation that provides, or would provide, the device. Raises KernelError."""
+        """Return which WireGuard implementation provides the device, or would if it existed.
+
+        Raises KernelError.
+        """
         seen = linkdump.get(self._netlink, name)
         if seen is not None and seen.kind == "tun":
             return "wireguard-go"
@@ -65,7 +68,10 @@ class Wireguard:
         self._barrier.put(want, WITHOUT_DEVICE - self._barrier.present(want, 0))
 
     def detour(self, want: Tunnel) -> str:
-        """Describe where the host misroutes the tunnel's packets, or return "". Raises KernelError."""
+        """If the host routes tunnel packets past WireGuard, describe the wrong route. Otherwise return "".
+
+        Raises KernelError.
+        """
         return self._barrier.detour(want)
 
     def apply(self, want: Tunnel, steps: Steps) -> None:
@@ -98,10 +104,12 @@ class Wireguard:
             wireguard.put_peers(want.name, steps.peers)
 
     def remove(self, name: str, sink: str, prefix: bytes) -> None:
-        """Delete the WireGuard device and the tunnel's routes. Call this once no VXLAN device needs them.
+        """Delete the WireGuard device and the tunnel's routes.
 
-        A wireguard-go device is not deleted, because the process would exit. It is only set down, and its
-        peers are removed. Raises KernelError.
+        Call this once no VXLAN device uses the tunnel.
+
+        If wireguard-go provides the device, deleting it would make that process exit. So such a device is
+        only set down, and its peers are removed. Raises KernelError.
         """
         seen = linkdump.get(self._netlink, name)
         if seen is not None and seen.kind == "tun":
@@ -128,7 +136,10 @@ class Wireguard:
         send(self._netlink, [linkwrite.change(named, up=device.up)])
 
     def _wireguard(self, seen: linkdump.LinkInfo | None) -> InKernel | InUserspace:
-        """Return the implementation behind a device. For a missing device, return the kernel's."""
+        """Return the client for the kernel's WireGuard or for wireguard-go, whichever provides the device.
+
+        If the device is missing, return the kernel's client.
+        """
         return self._in_userspace if seen is not None and seen.kind == "tun" else self._in_kernel
 
 

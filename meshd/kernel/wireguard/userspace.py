@@ -56,7 +56,7 @@ class InUserspace:
     """Configures wireguard-go's devices. Methods raise KernelError."""
 
     def read(self, name: str) -> tuple[bytes, int, dict[bytes, SeenPeer]]:
-        """Return a device's public key, its port and its peers."""
+        """Return a WireGuard device's public key, UDP port and peers."""
         return parse(ask(name, ["get=1"]))
 
     def set_device(self, name: str, secret: bytes, port: int) -> None:
@@ -100,7 +100,8 @@ def _by_peer(lines: Iterable[tuple[str, str]]) -> Iterator[dict[str, str]]:
         if key == "public_key":
             yield said
             said = {}
-        # A peer should have only one allowed IP. Report several as "", so that the peer gets rewritten.
+        # A peer should have only one allowed IP. If it has several, report "", which differs from the desired
+        # value and so makes meshd rewrite the peer.
         said[key] = "" if key == "allowed_ip" and key in said else value
     yield said
 
