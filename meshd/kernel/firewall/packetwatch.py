@@ -28,7 +28,7 @@ from meshd.plan.elements import PREFIX
 from meshd.plan.names import MARK
 
 SUFFIX = "_watch_"
-"""Part of each tracing table's name, so that older meshd versions do not mistake it for their firewall."""
+"""Part of each tracing table's name, so that older meshd versions do not take the table for theirs."""
 
 PROBE_PORT = 9  # the daemon sends its UDP probes to the discard port (RFC 863)
 
@@ -40,18 +40,22 @@ NFTA_TRACE_IIF, NFTA_TRACE_OIF, NFTA_TRACE_MARK = 10, 12, 14
 NFT_TRACETYPE_POLICY = 1
 NFTA_TRACE_VERDICT, NFTA_TRACE_ID, NFTA_TRACE_POLICY = 5, 6, 16
 NFTA_VERDICT_CODE = 1
-RECEIVE_BYTES = 8 << 20  # a probe causes dozens of events of about 1 KiB each
+RECEIVE_BYTES = 8 << 20  # the trace socket's buffer; one probe causes dozens of events of about 1 KiB each
 EVENT_BYTES_MAX = 1 << 16
-READS_MAX = 100_000  # bounds the read loop if events keep arriving; far more than the buffer holds
-RULES_READ_MAX = 16  # per flow, read at most this many matched rules to find which one rewrote the packets
-_ARP_REQUEST = bytes((0, 1, 8, 0, 6, 4, 0, 1))  # the header up to the addresses, for IPv4 over Ethernet
+# The most trace events to read at once, so that the loop ends even if events keep arriving. The socket's
+# buffer holds far fewer.
+READS_MAX = 100_000
+# The most nftables rules to read for one traced flow, when searching for the rule that rewrote its packets.
+RULES_READ_MAX = 16
+_ARP_REQUEST = bytes((0, 1, 8, 0, 6, 4, 0, 1))  # how an ARP request for IPv4 over Ethernet begins
 _ARP_REPLY = _ARP_REQUEST[:-1] + b"\2"
-_IP_HEADERS = {4: (9, 12, 4), 6: (6, 8, 16)}  # by version: offsets of protocol and source, and address size
+# Maps an IP version to (offset of the protocol, offset of the source address, size of an address).
+_IP_HEADERS = {4: (9, 12, 4), 6: (6, 8, 16)}
 _CHANGES = re.compile(
     r"\b(dnat|snat|redirect|masquerade|notrack|tproxy|queue|fwd to|(addr|port|ttl|hoplimit) set)\b",
     re.IGNORECASE,
 )
-"""Matches the statements that translate or divert a packet."""
+"""Matches the nft statements that translate or divert a packet."""
 _NO_STATEMENTS = re.compile(r'comment ".*|(jump|goto|ct status|ct state|ctstate|prefix) (!= )?\S+')
 
 _MARK = "quota until 64 kbytes meta nftrace set 1"
@@ -63,16 +67,18 @@ _STAGES = {
     "sent": ("output", _FIRST),
     "leaves": ("postrouting", _LAST),
 }
-"""The stages at which packets are observed: each is a base chain, given here with its hook and priority.
+"""The points at which a trace observes packets ("stages"), as name -> (netfilter hook, chain priority).
 
-Chains that run first on their hook turn tracing on for the packet. Chains that run last see only packets that
-no other chain has dropped.
+Each stage is a base chain of the tracing table. A chain that runs first on its hook turns tracing on for the
+packet. A chain that runs last sees only packets that no other chain has dropped.
 """
 _BRIDGE_STAGES = {"port_in": ("prerouting", _FIRST), "port_out": ("postrouting", _LAST)}
-# Turns tracing on again at the input hook, where the kernel gives a packet from a bridge a new trace id.
+# A chain that turns tracing on again at the input hook, because the kernel gives a packet from a bridge a new
+# trace id there.
 _INPUT_CHAIN = {"input": ("input", _FIRST)}
 _ARP_CHAINS = {"arp_in": ("input", _FIRST), "arp_out": ("output", _FIRST)}
-# The ingress and ARP chains are not stages. They only make drops by other programs at those hooks visible.
+# A trace does not count packets in its ingress and ARP chains. Those chains only make other programs' drops
+# at these hooks visible.
 _INGRESS = "ingress"
 _BASE_CHAINS = {*_STAGES, *_INPUT_CHAIN, *_BRIDGE_STAGES, *_ARP_CHAINS, _INGRESS}
 
@@ -87,30 +93,37 @@ class Rule(NamedTuple):
 
 
 class FlowTrace(NamedTuple):
-    """The result of tracing one flow."""
+    """The result of tracing one flow, which is the set of packets that match certain nft expressions."""
 
-    stages: frozenset[str] = frozenset()  # the keys of _STAGES and _BRIDGE_STAGES that the packets reached
+    # The observation points at netfilter hooks that the packets reached, such as "arrives" (prerouting) or
+    # "leaves" (postrouting). _STAGES and _BRIDGE_STAGES list them all.
+    stages: frozenset[str] = frozenset()
     dropped: str = ""  # the rule that dropped a packet, in nft syntax with its chain and table
     dropped_by: Rule | None = None
     changed: str = ""  # another program's rule that translated or diverted a packet, in nft syntax
     changed_by: Rule | None = None
     change: str = ""  # the statement that translated or diverted the packet, such as "dnat"
-    counts: Mapping[str, int] = {}  # the number of packets, by stage; empty if the kernel lost trace events
-    # The packets' input or output interface, by stage. A stage is omitted if they used several interfaces.
+    # The number of packets seen at each observation point, such as "arrives" (prerouting). Empty if the
+    # kernel lost trace events.
+    counts: Mapping[str, int] = {}
+    # The packets' input or output interface at each observation point, such as "arrives" (prerouting). A
+    # point is omitted if the packets used several interfaces there.
     devices: Mapping[str, str] = {}
-    marks: Mapping[str, int] = {}  # the packets' firewall mark, by stage
+    # The packets' firewall mark (fwmark) at each observation point, such as "arrives" (prerouting).
+    marks: Mapping[str, int] = {}
     to_mac: str = ""  # the destination MAC with which the frames entered a bridge
     unresolved: tuple[str, ...] = ()  # the addresses that ARP requests asked for without getting a reply
-    # The source address, destination address and destination port (or 0) of the last packet, by stage.
+    # The last packet's (source address, destination address, destination port or 0) at each observation
+    # point, such as "arrives" (prerouting).
     headers: Mapping[str, tuple[str, str, int]] = {}
 
 
 _Chains = dict[str, Mapping[str, tuple[str, int]]]
-"""The hook and priority of a trace's base chains, by family and name."""
+"""The base chains of a trace, as nftables family -> chain name -> (hook, priority)."""
 
 
 class PacketWatch:
-    """The running traces of one namespace. Their tables' names start with ``table``."""
+    """Runs packet traces in one namespace. ``table`` is the prefix of their nftables tables' names."""
 
     def __init__(self, firewall: Firewall, echoes: OwnEvents, table: str) -> None:
         self._socket = firewall.socket
@@ -122,8 +135,9 @@ class PacketWatch:
     def begin(self, name: str, flows: Mapping[str, Sequence[str]], devices: Sequence[str] = ()) -> None:
         """Start a trace. Raises KernelError.
 
-        ``flows`` maps each flow's name to nft match expressions. A packet that matches any of them belongs to
-        the flow. ``devices`` are the interfaces on which the packets may arrive.
+        ``flows`` maps the name of each kind of packet to trace (a flow) to nft match expressions. A packet
+        belongs to a flow if it matches any of that flow's expressions. ``devices`` are the interfaces on
+        which the packets may arrive.
         """
         with failures.converted("watching packets"):
             events = netlink.open_socket(netlink.NETLINK_NETFILTER, RECEIVE_BYTES)
@@ -186,9 +200,9 @@ class PacketWatch:
     def _chains(self, devices: Sequence[str]) -> _Chains:
         """Choose the base chains of a trace.
 
-        The ARP and ingress hooks are used only if another program already has chains there. Otherwise the
-        kernel may not support them. Also, an ingress chain names devices, so a ruleset that someone saves
-        during the trace could fail to load later.
+        The ARP and ingress hooks are used only if another program already has chains there, for two reasons.
+        The kernel may not support those hooks. And an ingress chain names devices, so a ruleset that someone
+        saves during the trace could fail to load later.
         """
         tables: _Chains = {"inet": _STAGES | _INPUT_CHAIN, "bridge": _BRIDGE_STAGES}
         try:
@@ -221,7 +235,7 @@ class PacketWatch:
         return "\n".join(parts) + "\n"
 
     def _rule(self, found: Rule) -> str:
-        """Describe a rule, or the policy of a chain that dropped a packet."""
+        """Describe an nftables rule as text. If its handle is 0, describe the chain's drop policy."""
         family, table, chain, handle = found
         where = f"chain {chain} of table {family} {table}"
         if not handle:
@@ -251,7 +265,10 @@ class _Event(NamedTuple):
 
 
 def _read(events: socket.socket) -> Iterator[_Event | None]:
-    """Yield the trace events that have arrived so far, and None where some were lost. Raises KernelError."""
+    """Yield the trace events that have arrived so far. Raises KernelError.
+
+    Where the kernel has lost events, yield None in their place.
+    """
     for _ in range(READS_MAX):
         try:
             chunk = events.recv(EVENT_BYTES_MAX)
@@ -290,7 +307,7 @@ class _Trail:
     headers: dict[str, tuple[str, str, int]] = field(default_factory=dict)
 
     def reached(self, stage: str, event: _Event) -> None:
-        """Count a packet at a stage, and note its interface, mark and addresses."""
+        """Count a packet at the observation point ``stage``, and note its interface, fwmark and addresses."""
         self.counts[stage] += 1
         device = event.number(NFTA_TRACE_OIF if stage in ("leaves", "port_out") else NFTA_TRACE_IIF)
         self.devices.setdefault(stage, set()).add(device)
@@ -312,14 +329,15 @@ class _Trail:
 
 
 def _follow(events: Iterator[_Event | None], table: str) -> tuple[dict[str, _Trail], bool]:
-    """Group events by flow. Also return True if no event was lost.
+    """Group trace events by flow. Return the summary of each flow, and whether no event was lost.
 
     The kernel may give a packet a new trace id at each hook. So at each hook, our table first sends the
     packet through a chain named after its flow, and that event tells us which flow the id belongs to.
     """
     found: dict[str, _Trail] = {}
     packets: dict[int, _Trail] = {}
-    # By trace id, the latest event with the packet's headers. Only a base chain's first event includes them.
+    # Maps each packet's trace id to the latest event that included the packet's headers. The kernel includes
+    # headers only in the first event of each base chain.
     described: dict[int, _Event] = {}
     complete = True
     for event in events:
@@ -356,7 +374,7 @@ def _name(index: int) -> str:
 
 
 def in_tunnel(source: bytes, target: bytes, vxlan_port: int, udp_port: int = 0) -> list[str]:
-    """Return nft matches for probes between two packed addresses, inside VXLAN packets.
+    """Return nft matches for VXLAN packets that carry probes from ``source`` to ``target`` (packed IPs).
 
     They match pings, TCP packets with SYN or RST, and datagrams to or from ``udp_port``. The last match in
     the list is for the daemon's own probes, which go to PROBE_PORT.
@@ -384,8 +402,9 @@ def bare(
 ) -> list[str]:
     """Return nft matches for a container's probes, or for their answers, without encapsulation.
 
-    The probes are TCP connection attempts or ``udp`` datagrams to ``port``, or pings if ``port`` is 0. An
-    empty ``target`` matches any destination, because a masqueraded probe's answer is addressed to the host.
+    If ``port`` is 0, the probes are pings. Otherwise they are TCP connection attempts to ``port``, or UDP
+    datagrams if ``udp`` is true. An empty ``target`` matches any destination, because a masqueraded probe's
+    answer is addressed to the host.
     """
     ip, icmp = ("ip", "icmp") if len(source) == 4 else ("ip6", "icmpv6")
     ends = f"{ip} saddr {text_ip(source)}" + (f" {ip} daddr {text_ip(target)}" if target else "")
@@ -415,12 +434,18 @@ def resolution_with(peer: str) -> list[str]:
 
 
 def between_hosts(peer: str, port: int, *, sent: bool) -> str:
-    """Return an nft match for UDP packets to ``port``: those to ``peer`` if ``sent``, else those from it."""
+    """Return an nft match for UDP packets between this host and ``peer``, to the destination ``port``.
+
+    It matches outgoing packets if ``sent`` is true, and incoming packets otherwise.
+    """
     return f"{_peer(peer, sent=sent)} udp dport {port}"
 
 
 def connections(peer: str, port: int, *, sent: bool) -> str:
-    """Return an nft match for TCP SYNs to ``peer``'s ``port`` if ``sent``, else for the peer's replies."""
+    """Return an nft match for TCP connection attempts to ``port`` on the host ``peer``.
+
+    It matches this host's SYNs if ``sent`` is true, and the peer's replies (SYN or RST) otherwise.
+    """
     return f"{_peer(peer, sent=sent)} tcp {'dport' if sent else 'sport'} {port} tcp flags & (syn | rst) != 0"
 
 
