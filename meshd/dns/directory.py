@@ -18,7 +18,7 @@ from meshd.swim.members import State
 
 HOST_SOURCES = ("127.0.0.1", "::1", *NAME_SERVERS)  # source addresses of this host's queries
 
-INDEX_BATCH = 1000  # endpoints indexed in one step, which takes a few milliseconds
+INDEX_BATCH = 1000  # endpoints whose names are loaded between yields; this takes a few milliseconds
 CACHE_MAX_BYTES = 8 << 20
 ENTRY_BYTES = 700  # Python's overhead for one cache entry
 RECORD_BYTES = 120  # Python's overhead for each DNS record of a cached answer
@@ -30,7 +30,8 @@ class Directory:
     def __init__(self, cluster: Cluster, resolvers: HostResolvers) -> None:
         self._cluster, self._resolvers = cluster, resolvers
         self._names = Names()
-        # Changed endpoints, each with the old record whose names must be removed from the lookup table.
+        # The endpoints whose DNS names need updating. The value is the endpoint's previous record, if any,
+        # whose names must be removed.
         self._due: dict[EndpointId, Endpoint | None] = {}
         self._wake = trio.Event()
         self._zone: Zone | None = None
@@ -52,13 +53,16 @@ class Directory:
         self._services = services
 
     def forget(self) -> None:
-        """Drop all caches."""
+        """Drop the cached DNS answers and the cached information about clients."""
         for cache in (self.replies, self._answers, self._clients, self._reachable):
             cache.clear()
         self._zone, self._cached_bytes = None, 0
 
     async def load(self) -> None:
-        """Load all endpoints' names at start-up. They resolve at once: the kernel is still programmed."""
+        """Load all endpoints' names at start-up.
+
+        Unlike new names, these resolve at once, because the kernel still has the previous daemon's entries.
+        """
         self._due = dict.fromkeys(self._cluster.endpoints)
         ids = [*self._due]
         for start in range(0, len(ids), INDEX_BATCH):
@@ -66,7 +70,7 @@ class Directory:
             await trio.lowlevel.checkpoint()
 
     async def follow(self) -> None:
-        """Keep the name index current. A new name resolves only once this host can reach its endpoint."""
+        """Update DNS names as endpoints change. A new name resolves only once its endpoint is reachable."""
         while True:
             await self._wake.wait()
             self._wake = trio.Event()
@@ -83,7 +87,7 @@ class Directory:
             self.forget()
 
     def reply(self, source: str, request: bytes, *, tcp: bool) -> bytes | None:
-        """Return meshd's own reply to a known client's request, or None if it is to be relayed."""
+        """Return meshd's reply to a DNS request, or None if the request must be relayed upstream."""
         client, question = self.client(source), message.read(request)
         if client is None or question is None:
             return message.error(request, message.REFUSED) if client is None or client.internal else None
@@ -133,7 +137,8 @@ class Directory:
         ids = [id_ for network in local for id_ in self._names.at(network, ip) if id_ in cluster.attachments]
         ids = [other for id_ in ids for other in cluster.attachments.beside(cluster.attachments[id_])]
         endpoints = [cluster.endpoints[id_] for id_ in ids if id_ in cluster.endpoints]
-        # If no endpoint has the source address (a virtual IP, or a new container), go by its subnet.
+        # If no endpoint has the source address (a virtual IP, or a new container), find the client's network
+        # by the subnet that contains the address.
         found = {each.network for each in endpoints}
         found = found or {id_ for id_ in local if contains(cluster.networks[id_], ip)}
         networks = tuple(sorted(found & cluster.networks.keys()))
@@ -147,11 +152,15 @@ class Directory:
     def _searches_first(self, attachment: Attachment) -> bool:
         """Return whether a container's resolver may append search domains before it tries the bare name."""
         if attachment.owner.startswith("docker/"):
-            return self._resolvers.sets_ndots  # Docker sets ndots:0 unless the host's resolv.conf sets ndots
+            # Docker gives containers ndots:0 (bare name first), unless the host's resolv.conf sets ndots.
+            return self._resolvers.sets_ndots
         return not attachment.cluster_search
 
     def may_reach(self, source: str, server: str) -> bool:
-        """Return whether meshd's firewall lets a container reach a server, which may be a container too."""
+        """Return whether meshd's firewall lets the container at ``source`` reach the DNS server ``server``.
+
+        The answer can be False only if the server's address is on a meshd network.
+        """
         if (source, server) not in self._reachable:
             self._charge(0)
             client, ip = self.client(source), Address(server, 0).packed
@@ -164,7 +173,7 @@ class Directory:
         return self._reachable[source, server]
 
     def _local_networks(self) -> list[NetworkId]:
-        """Return the networks that have a bridge and an endpoint on this host."""
+        """Return the networks that have an endpoint on this host, except LAN networks such as macvlan."""
         networks = self._cluster.networks
         used = self._cluster.endpoints.networks_of(self._cluster.me)
         return [id_ for id_ in used if id_ in networks and networks[id_].driver not in LAN_DRIVERS]

@@ -25,9 +25,10 @@ MESSAGE_MAX_BYTES = 65535
 QUESTION_NAME = b"\xc0\x0c"
 """A compression pointer to the name in the question."""
 
-_HEADER = struct.Struct(">2xHHHHH")  # flags, then the number of records in each section
-_RECORD = struct.Struct(">HHIH")  # after the name: type, class, TTL, length of the data
-_OPT = struct.Struct(">BHHBBHH")  # root name, type, UDP size, extended rcode, version, flags, length
+_HEADER = struct.Struct(">2xHHHHH")  # the DNS header without its id: flags, then each section's record count
+_RECORD = struct.Struct(">HHIH")  # a resource record after its name: type, class, TTL, length of the data
+# The EDNS OPT record: root name, type, UDP size, extended rcode, version, flags, length of the data.
+_OPT = struct.Struct(">BHHBBHH")
 _TYPE_CLASS = struct.Struct(">HH")
 
 
@@ -35,7 +36,7 @@ class Question(NamedTuple):
     """A standard query for one name."""
 
     flags: int
-    name: str  # in lower case, without the final dot
+    name: str  # the queried name, in lower case and without the final dot
     type: int
     section: bytes  # the question section as received, which the reply repeats
     size: int = PLAIN_MAX_BYTES  # the largest UDP reply that the client accepts, in bytes
@@ -102,12 +103,13 @@ class Answer:
     def __init__(self, code: int, records: Sequence[bytes] = (), authority: bytes = b"") -> None:
         self.code, self.count, self.authority = code, len(records), authority
         self.longest = max(map(len, records), default=1)
-        self.data = b"".join(records) * 2  # doubled, so that any rotation of the records is one slice
+        # The records are stored twice in a row, so that any rotation of them is one slice.
+        self.data = b"".join(records) * 2
         self._offsets = [0, *itertools.accumulate(map(len, [*records] * 2))]
         self._firsts: list[int] = []
 
     def rotated(self, count: int) -> bytes:
-        """Return ``count`` records, starting at a random one. No start repeats until all have been used.
+        """Return ``count`` records in rotated order. Each record comes first once per randomly ordered round.
 
         With plain round-robin, two clients that take turns could each get the same first address every time.
         """
@@ -118,7 +120,7 @@ class Answer:
 
 
 class Reply:
-    """An answer prepared for one query. If it exceeds ``limit`` bytes, it is truncated and flagged (TC)."""
+    """A DNS reply, prepared for one query. Above ``limit`` bytes it is truncated, and gets the TC flag."""
 
     __slots__ = ("_answer", "_count", "_head", "_tail")
 
@@ -140,14 +142,14 @@ class Reply:
             self._count = 0
 
     def pack(self, query: bytes) -> bytes:
-        """Return the reply with the id of ``query``."""
+        """Return the packed reply, with the DNS id copied from ``query``."""
         if not self._count:
             return query[:2] + self._head
         return query[:2] + self._head + self._answer.rotated(self._count) + self._tail
 
 
 def error(request: bytes, code: int) -> bytes:
-    """Build an error reply to any request, also to one that ``read`` does not understand."""
+    """Build an error reply to any DNS request, even one that meshd cannot parse."""
     question = read(request)
     if question is not None:
         return Reply(question, Answer(code), question.size).pack(request)

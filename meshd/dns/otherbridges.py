@@ -1,9 +1,10 @@
 """Redirects the DNS queries that a Docker container sends through one of Docker's own bridges.
 
 A container that is also on one of Docker's networks may have its default route there, and a network driver
-cannot change that. meshd recognises the container by its port on Docker's bridge: that veth leads into the
-same namespace as its meshd veth. The source address would be unreliable, because Docker reuses addresses at
-once and lets containers forge them. redirect.py then rewrites the source to the container's meshd address.
+cannot change that. meshd recognises the container by its veth on Docker's bridge, which leads into the same
+namespace as the container's meshd veth. The source address would be unreliable, because Docker reuses
+addresses at once and lets containers forge them. redirect.py then rewrites the source to the container's
+meshd address.
 """
 
 import contextlib
@@ -26,7 +27,7 @@ REST, REST_MAX_S = 2, 0.1
 
 
 class OtherBridges:
-    """Finds the ports that containers have on Docker's own bridges, so their DNS queries are redirected."""
+    """Finds containers' veths on Docker's own bridges, so that DNS queries from them are redirected too."""
 
     def __init__(self, cluster: Cluster, redirect: Redirect) -> None:
         self._cluster, self._redirect = cluster, redirect
@@ -37,7 +38,7 @@ class OtherBridges:
         self._changed.set()
 
     async def run(self) -> None:
-        """Follow the host's devices while it has Docker endpoints, until cancelled."""
+        """Rescan the network devices whenever they change, as long as this host has Docker endpoints."""
         while True:
             self._changed = trio.Event()
             if self._addresses():
@@ -54,7 +55,7 @@ class OtherBridges:
                     await self.refresh()
                     await trio.sleep(min(REST * (trio.current_time() - began), REST_MAX_S))
                     await self._next_change(events)
-        except OSError as error:  # link events are unavailable; server.py's periodic scan remains
+        except OSError as error:  # no netlink link events; server.py still rescans periodically
             log.warning("new ports on Docker's bridges are noticed late", error=error.strerror, seldom=True)
             await self._changed.wait()
         await self.refresh()
@@ -74,7 +75,7 @@ class OtherBridges:
                 events.recv(1, socket.MSG_DONTWAIT)
 
     async def refresh(self) -> None:
-        """Find the containers' ports on other programs' bridges, and redirect the DNS queries from them."""
+        """Find the containers' veths on other programs' bridges, and redirect the DNS queries from them."""
         cluster, ports = self._cluster, {}
         if veths := set(self._addresses()):
             try:

@@ -15,24 +15,29 @@ PAUSE_S = 0.02
 
 
 class Pacer:
-    """Pauses and resumes the clients' sockets in ``epoll``."""
+    """Pauses the socket of a DNS client that floods, by disabling its events in ``epoll``, and resumes it."""
 
     def __init__(self, epoll: select.epoll) -> None:
         self._epoll = epoll
-        # Each socket's drop counter when its backlog began; a rise means that the client is flooding.
+        # The kernel's count of dropped packets for each socket, as of when queries began to queue up in it.
+        # If the count rises, the client is flooding.
         self._drops: dict[socket.socket, int] = {}
-        self._paused: dict[socket.socket, int] = {}  # replies that each paused socket still awaits
-        self._busy = trio.Event()  # set when a socket is paused, so that ``run`` has no timer while idle
+        self._paused: dict[socket.socket, int] = {}  # how many upstream replies each paused socket awaits
+        self._busy = trio.Event()  # wakes ``run`` when a socket is paused, so it needs no timer while idle
 
     def relayed(self, sock: socket.socket, count: int, drops: int) -> None:
-        """Pause a client's socket until ``count`` replies arrive, if it has overflowed (``drops`` rose)."""
+        """Note that ``count`` queries from a client's socket were relayed, and pause it if it has overflowed.
+
+        ``drops`` is the kernel's drop count for the socket. A pause lasts until ``count`` replies have
+        arrived.
+        """
         if drops != self._drops.setdefault(sock, drops):
             self._paused[sock] = count
             self._epoll.modify(sock, 0)
             self._busy.set()
 
     def replied(self, sock: socket.socket) -> None:
-        """Count a reply to a paused socket's query, and resume the socket after the last one."""
+        """Count an upstream reply to a client. If its socket is paused and awaits no more, resume it."""
         if sock in self._paused:
             self._paused[sock] -= 1
             if not self._paused[sock]:

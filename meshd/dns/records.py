@@ -20,7 +20,7 @@ NAME_MAX = 200
 
 
 class RecordRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """POST /v1/dns."""
+    """The body of POST /v1/dns: a name, and an address to add to it."""
 
     name: Annotated[str, msgspec.Meta(min_length=1, max_length=255)]
     address: Annotated[str, msgspec.Meta(min_length=1, max_length=64)]
@@ -40,7 +40,10 @@ async def add(cluster: Cluster, request: RecordRequest) -> tuple[str, bool]:
 
 
 async def remove(cluster: Cluster, said: str, address: str | None = None) -> None:
-    """Remove a name's record for one address, or for all. Raises BadRequest, NotFound, Unavailable (disk)."""
+    """Remove one address of the static DNS name ``said``, or all its addresses if ``address`` is None.
+
+    Raises BadRequest, NotFound, Unavailable (disk).
+    """
     name = read_name(said)
     ip = None if address is None else read_address(address)
     of_name = [
@@ -87,7 +90,7 @@ class StaticNames(dict[str, tuple[bytes, ...]]):
     """The addresses of each name that an operator has added."""
 
     def follow(self, change: Change) -> None:
-        """Apply a change to a record."""
+        """Update this mapping after a static DNS record was added or removed."""
         record = getattr(change.item or change.before, "body", None)
         if isinstance(record, DnsRecord):
             others = tuple(ip for ip in self.pop(record.name, ()) if ip != record.ip)

@@ -1,16 +1,18 @@
 """The ruleset that redirects containers' DNS queries to this host's name server.
 
-The redirect applies only while the set ``m_alive`` is not empty, and its one element expires after ALIVE_S.
-The name server renews the element with a heartbeat: an empty datagram to port 53 of its own address. So the
-redirect ends if the daemon dies or hangs. Renewing by a ruleset change would disturb programs that watch it.
+The redirect applies only while the nftables set ``m_alive`` is not empty, and its one element expires after
+ALIVE_S. The name server renews the element with a heartbeat: an empty datagram to port 53 of its own address.
+So the redirect ends if the daemon dies or hangs. Renewing the element by changing the ruleset would disturb
+programs that watch for nftables changes.
 
-NAT is decided once per connection, and some clients, such as nginx, keep one UDP socket for ever. To make
-them follow when the redirect starts or ends, redirected UDP queries have a conntrack zone of their own. The
-next query then falls into a different zone, and counts as a new connection.
+NAT is decided once per connection, and some clients, such as nginx, keep one UDP socket for ever. Such a
+client must still switch over when the redirect starts or ends. So redirected UDP queries have a conntrack
+zone of their own: after a switch, the next query is in a different zone, and counts as a new connection.
 
-Queries from a container's port on another program's bridge (otherbridges.py) are redirected too. Only a
-bridge table can see that port, so a second table writes the port's number into the packet's priority. Source
-NAT maps that number to the container's meshd address, by which the name server identifies the client.
+Queries from a container's veth on another program's bridge (otherbridges.py) are redirected too. Only an
+nftables table of the bridge family can see that veth, so a second table writes a number for the veth into the
+packet's priority. Source NAT maps that number to the container's meshd address, by which the name server
+identifies the client.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -26,12 +28,14 @@ ALIVE_S = 6
 """How long the redirect lasts after a heartbeat: longer than a restart, shorter than glibc's 10 s timeout."""
 
 ZONE = 7953
-LABELS = 0x5300_0000  # XORed with a bridge port's ifindex, gives the packet priority that marks its queries
+# DNS queries from a veth on Docker's bridge get a packet priority of this number XOR the veth's ifindex.
+LABELS = 0x5300_0000
 
 _V4, _V6 = NAME_SERVERS
 _UNREACHABLE = "{:x}:{:x}".format(*divmod(UNREACHABLE_PRIORITY, 1 << 16))
 
-# Excludes meshd's bridges, because there the packet priority has another meaning, for network policy.
+# Matches packets from any device except meshd's bridges. On meshd's bridges, network policy uses the packet
+# priority, so there the priority does not identify a container's veth.
 _OTHER = f'iifname != "{BRIDGE}*"'
 
 _SETS = {
@@ -97,7 +101,10 @@ _PORT_CHAINS = """\
 
 
 class Redirect(Ruleset):
-    """The table ``inet meshd_names``. ``labels`` is the table that marks queries from Docker's bridges."""
+    """The nftables table ``inet meshd_names``, which redirects DNS queries to meshd.
+
+    The attribute ``labels`` is a second nftables table, which tags the queries from Docker's bridges.
+    """
 
     def __init__(self) -> None:
         super().__init__("names", _SETS, {"inet": _CHAINS}, from_records=False)
@@ -106,7 +113,10 @@ class Redirect(Ruleset):
         self._started = False
 
     def set_ports(self, ports: Mapping[OtherPort, Sequence[bytes]]) -> None:
-        """Also redirect the queries from these ports, as if they came from the given meshd addresses."""
+        """Also redirect DNS queries from these bridge ports, which are containers' veths on other bridges.
+
+        ``ports`` gives each container's meshd addresses, which replace the source address of its queries.
+        """
         self._ports = ports
         if self._started:
             self._put_ports(ports)
@@ -119,7 +129,7 @@ class Redirect(Ruleset):
         self._put_ports(self._ports)
 
     def stop(self) -> None:
-        """Remove the table, so that containers' queries go directly to their resolvers."""
+        """Remove the nftables table, so that containers' queries go directly to their resolvers."""
         self.put("resolvers", {})
         self._started = False
         self._put_ports({})

@@ -1,7 +1,8 @@
 """Relays UDP queries unchanged, and passes the replies back unchanged.
 
 There is no cache and no retry: the container's own resolver does both. Each query is sent from a new random
-port, so a reply is as hard to forge as behind NAT. Only concurrent queries from one client port share a port.
+UDP port, so a reply is as hard to forge as behind NAT. The exception is concurrent queries that a client
+sends from one socket: meshd relays these from one socket too.
 
 For speed, the sockets come from the C module ``_socket`` and share one epoll set. A trio task for each query
 would cost several times as much as the query itself.
@@ -22,7 +23,9 @@ from meshd.kernel.firewall.redirected import Flow, send_unreachable
 
 PORT = 53
 FAILOVER_S = 2.5  # wait before also asking the next upstream server; glibc waits 5 s in all
-EXPIRY_S = 25.0  # how long a query stays open; after conntrack's 30 s the client may reuse its port
+# How long a relayed query waits for its reply. This is below conntrack's 30 s timeout, after which the
+# client's UDP port may be in use for another flow.
+EXPIRY_S = 25.0
 SWEEP_S = 0.25
 SHARING_MAX = 32  # limit on unanswered queries per upstream socket, whose buffer must hold their replies
 BATCH = 64  # replies handled before other tasks get their turn
@@ -36,7 +39,9 @@ class Route(NamedTuple):
     """Where a query is relayed to."""
 
     servers: list[str]  # tried in this order
-    flow: Flow | None = None  # the client's conntrack flow; set only if ``servers`` is the client's choice
+    # The client's conntrack flow. It is set only if the query is meant for the server that the client
+    # addressed, and not for servers that meshd chose.
+    flow: Flow | None = None
 
 
 Router = Callable[[int, Any, Any], Route]
@@ -62,18 +67,28 @@ class Relay:
         self._refused = refused
         self._shares = Shares(slots, self._evict)
         self._epoll = select.epoll()
-        self._waiting: dict[int, tuple[_socket.socket, _Query]] = {}  # by file descriptor
-        self._joinable: dict[Any, _Query] = {}  # by the client's socket address
-        self._busy = trio.Event()  # set by a new query, so that ``_sweep`` has no timer while idle
+        # The upstream sockets that await a reply, each with its query, by file descriptor.
+        self._waiting: dict[int, tuple[_socket.socket, _Query]] = {}
+        # Unanswered queries, by the client's address and port. Later queries from there share the same
+        # socket.
+        self._joinable: dict[Any, _Query] = {}
+        # Set by a new query to wake the task that handles timeouts, so that task needs no timer while idle.
+        self._busy = trio.Event()
         self._unsent: list[tuple[_socket.socket, bytes]] = []  # queries that ``flush`` will send
         self._replies: list[tuple[_Query, bytes]] = []  # replies that ``flush`` will send
 
     def is_open(self, peer: Any) -> bool:
-        """Return whether this client address and port has an open query, whose socket can be shared."""
+        """Return whether the client socket address ``peer`` has an unanswered query that others can join.
+
+        ``join`` relays further queries from that address on the same upstream socket.
+        """
         return peer in self._joinable
 
     def join(self, peer: Any, packet: bytes) -> bool:
-        """Relay a query on the socket of a pending query from the same client port. False if impossible."""
+        """Relay a query on the upstream socket of an unanswered query from the same client address and port.
+
+        Returns False, without relaying, if there is no such socket or it already has too many queries.
+        """
         query = self._joinable.get(peer)
         if query is None or len(query.ids) >= SHARING_MAX:
             return False
@@ -83,7 +98,7 @@ class Relay:
         return True
 
     def start(self, peer: Any, packet: bytes, route: Route, respond: Callable[[bytes], None]) -> None:
-        """Relay a query from a new socket. ``respond`` sends a datagram to its client."""
+        """Relay a query from a new upstream socket. ``respond`` is called to send the reply to the client."""
         query, now = _Query(peer, packet, route, respond), trio.current_time()
         if self._shares.admit(peer[0], query, now):
             if route.flow is not None:
@@ -94,19 +109,20 @@ class Relay:
             respond(message.error(packet, message.SERVFAIL))
 
     def flush(self) -> None:
-        """Send the queries and replies of a batch. Call this after ``join`` and ``start``."""
-        for sock, packet in self._unsent:  # ``_fail`` may append a retry during this loop
+        """Send the queued queries and replies. Call this after a batch of calls to ``join`` and ``start``."""
+        for sock, packet in self._unsent:  # a failed send may append a retry to this list
             try:
                 sock.send(packet)
             except OSError:
-                if sock.fileno() in self._waiting:  # false if the query was evicted, which closed its socket
+                # The socket is already closed if its query was dropped to make room for a newer query.
+                if sock.fileno() in self._waiting:
                     self._fail(*self._waiting[sock.fileno()])
         for query, reply in self._replies:
             query.respond(reply)
         self._unsent, self._replies = [], []
 
     async def run(self) -> None:
-        """Pass replies back until cancelled."""
+        """Pass the upstream servers' replies back to the clients, until cancelled."""
         try:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._sweep)
@@ -138,7 +154,7 @@ class Relay:
                 self._busy = trio.Event()
 
     def _ask_next(self, query: _Query, now: float) -> None:
-        """Send the query to its next server. If no server is left, report the failure to the client."""
+        """Send the query to the next upstream server. If all servers have failed, tell the client."""
         while query.servers:
             try:
                 sock = _connect(query.servers.pop(), self._epoll)
@@ -156,7 +172,7 @@ class Relay:
             self._finish(query, reply)
 
     def _receive(self, sock: _socket.socket, query: _Query) -> bool:
-        """Handle one reply or error. Return whether the socket may have more."""
+        """Read one reply or ICMP error from an upstream socket. Return whether to read the socket again."""
         try:
             reply = sock.recv(message.MESSAGE_MAX_BYTES)
         except BlockingIOError:
@@ -200,7 +216,7 @@ class Relay:
 
 
 def _connect(server: str, epoll: select.epoll) -> _socket.socket:
-    """Connect a new socket, which ``epoll`` then watches. Raises OSError."""
+    """Open a UDP socket that is connected to a DNS server, and register it with ``epoll``. Raises OSError."""
     family = socket.AF_INET6 if ":" in server else socket.AF_INET
     sock = _socket.socket(family, _DATAGRAM)
     try:
@@ -214,7 +230,7 @@ def _connect(server: str, epoll: select.epoll) -> _socket.socket:
 
 
 def socket_address(server: str) -> tuple[str, int] | tuple[str, int, int, int]:
-    """Return the socket address of a server, with the interface of a link-local one. Raises OSError."""
+    """Return a DNS server's socket address, with the ifindex if the address is link-local. Raises OSError."""
     address, _, scope = server.partition("%")
     if not scope:
         return address, PORT

@@ -22,7 +22,7 @@ RESOLV_CONF = Path("/etc/resolv.conf")
 BEHIND = (Path("/run/systemd/resolve/resolv.conf"), Path("/run/NetworkManager/no-stub-resolv.conf"))
 """Where local stub resolvers list their upstream servers. Containers get those servers, not the stub."""
 
-HISTORY = "resolv.history"  # in the run directory, in the format of resolv.conf
+HISTORY = "resolv.history"  # the run directory's file of earlier resolvers, in resolv.conf format
 REMEMBERED_MAX = 32  # limit on remembered resolvers, and on remembered search domains
 
 
@@ -37,7 +37,7 @@ class HostResolvers:
         self._texts: list[str] = []
 
     def refresh(self, run_dir: Path, upstream: Sequence[str]) -> bool:
-        """Read the host's files again. Return whether anything has changed."""
+        """Reread the host's resolv.conf and those of its stub resolvers. Return whether anything changed."""
         texts = [*map(_read, (RESOLV_CONF, *BEHIND)), *(f"nameserver {each}" for each in upstream)]
         if texts == self._texts:
             return False
@@ -61,9 +61,10 @@ class HostResolvers:
 
 
 def servers(words: Iterable[str]) -> list[str]:
-    """Return the addresses among ``words`` in canonical form, without duplicates and meshd's own.
+    """Return the DNS servers' addresses in ``words``, in canonical form and without duplicates.
 
-    The C library parses them, so meshd accepts the same notations as a container's resolver.
+    Invalid addresses and those of meshd's name server are skipped. The C library parses the addresses, so
+    meshd accepts the same notations as a container's resolver.
     """
     found = []
     for word in words:
@@ -78,7 +79,8 @@ def servers(words: Iterable[str]) -> list[str]:
 def _is_routable(server: str) -> bool:
     """Return whether a container's query to this address passes through the host."""
     ip = ipaddress.ip_address(server.partition("%")[0])
-    on_link = ip.version == 6 and ip.is_link_local  # not 169.254/16: clouds route to resolvers there
+    # Only IPv6 link-local addresses are excluded. Clouds have routed resolvers in IPv4's 169.254.0.0/16.
+    on_link = ip.version == 6 and ip.is_link_local
     return not (ip.is_loopback or ip.is_unspecified or ip.is_multicast or on_link)
 
 

@@ -6,7 +6,7 @@ from typing import Generic, TypeVar
 T = TypeVar("T")
 
 PATIENCE_S = 2.5
-"""How long a slot must be idle before its client may take it over for a new query or connection.
+"""How long a client's open query or connection must be idle before that client's next one may evict it.
 
 The delay also breaks DNS forwarding loops, in which each query causes another.
 """
@@ -17,10 +17,11 @@ class Shares(Generic[T]):
 
     def __init__(self, slots: int, evict: Callable[[T], None]) -> None:
         self._free, self._evict = slots, evict
-        self._held: dict[str, dict[T, float]] = {}  # by client: when each item was last used, oldest first
+        # For each client: its open queries or connections with the time of their last use, oldest first.
+        self._held: dict[str, dict[T, float]] = {}
 
     def admit(self, client: str, item: T, now: float) -> bool:
-        """Give ``item`` a slot, if necessary by evicting another item. Return False if it gets none."""
+        """Give a query or connection a slot, if necessary by evicting another. Return False if refused."""
         if not self._free:
             largest = max(self._held, key=lambda each: len(self._held[each]))
             if len(self._held.get(client, ())) + 1 >= len(self._held[largest]) and client in self._held:
@@ -35,12 +36,12 @@ class Shares(Generic[T]):
         return True
 
     def touch(self, client: str, item: T, now: float) -> None:
-        """Note that an item is in use, so that idle ones are evicted first."""
+        """Note that a query or connection is active, so that idle ones are evicted before it."""
         if self.release(client, item):
             self.admit(client, item, now)
 
     def release(self, client: str, item: T) -> bool:
-        """Free the slot of an item. Return False if it has none."""
+        """Free the slot of a query or connection. Return False if it had no slot."""
         if self._held.get(client, {}).pop(item, None) is None:
             return False
         if not self._held[client]:

@@ -23,7 +23,7 @@ BUFFER_BYTES = 16384
 
 
 class TcpServer:
-    """Serves the listening TCP sockets. ``queries`` and ``refused`` are the counters of the metrics."""
+    """Serves DNS over TCP. It counts queries in ``queries`` and refusals in ``refused``, for the metrics."""
 
     def __init__(
         self, directory: Directory, router: Router, slots: int, queries: Counter[str], refused: Counter[str]
@@ -64,7 +64,8 @@ class TcpServer:
 
         async def receive(stream: trio.SocketStream) -> bytes | None:
             packet = await _receive(stream)
-            # Handle one message per client and event loop turn, so that many connections get no larger share.
+            # Handle one message per client in each turn of the event loop, so that a client cannot get a
+            # larger share by opening many connections.
             async with turn:
                 self._shares.touch(source, scope, trio.current_time())
                 scope.deadline = trio.current_time() + IDLE_S
@@ -91,7 +92,7 @@ class TcpServer:
                     if server is not None:
                         nursery.start_soon(copy_replies, await stack.enter_async_context(server))
                     elif route.flow is not None:
-                        return  # the client's DNS server is unreachable, so close as if it had refused
+                        return  # no upstream server accepted the connection, so close the client's too
                 if reply is None and server is not None:
                     await server.send_all(_framed(request))
                 else:

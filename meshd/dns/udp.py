@@ -25,7 +25,7 @@ from meshd.dns.pacing import Pacer
 from meshd.dns.relay import Relay, Router
 
 QUERY_MAX_BYTES = 4096
-QUEUES_MAX = 64  # per-client sockets; beyond this, the least recently used one is closed
+QUEUES_MAX = 64  # limit on per-client sockets; to open another, meshd closes the least recently used
 QUEUE_BYTES = 1 << 20  # receive buffer of a client's socket: about 1,200 queries
 BATCH = 128  # queries read before yielding to the event loop; split among the readable sockets
 BATCH_MIN = 4
@@ -35,7 +35,7 @@ _MEMINFO = struct.Struct("=32xI")  # extracts SK_MEMINFO_DROPS from the result o
 
 
 class UdpServer:
-    """Serves the listening UDP sockets. ``queries`` and ``refused`` are the counters of the metrics."""
+    """Serves DNS over UDP. It counts queries in ``queries`` and refusals in ``refused``, for the metrics."""
 
     def __init__(
         self, directory: Directory, router: Router, slots: int, queries: Counter[str], refused: Counter[str]
@@ -46,11 +46,14 @@ class UdpServer:
         self._pacer = Pacer(self._epoll)
         # By file descriptor: the socket, its local address, and its client ("" for a listening socket).
         self._sockets: dict[int, tuple[socket.socket, Any, str]] = {}
-        self._queues: dict[str, socket.socket] = {}  # by client, least recently used first
+        self._queues: dict[str, socket.socket] = {}  # each client's socket, least recently used first
         self._stopping = False
 
     def stop(self) -> None:
-        """Close the per-client sockets, so that new queries wait in systemd's listening sockets."""
+        """Close the per-client sockets before the daemon exits.
+
+        New queries then wait for the next daemon in the listening sockets, which systemd keeps open.
+        """
         self._stopping = True
         while self._queues and not self._epoll.closed:
             self._close_queue(next(iter(self._queues)))
@@ -88,7 +91,7 @@ class UdpServer:
                 packet, peer = sock.recvfrom(QUERY_MAX_BYTES + 1)
             except BlockingIOError:
                 self._pacer.forget(sock)
-                client = ""  # the socket is empty, so skip the pacing below
+                client = ""  # the socket is empty, so the client is not flooding and needs no pause
                 break
             except OSError:
                 continue  # an ICMP error for an earlier reply: the client is gone
@@ -96,7 +99,7 @@ class UdpServer:
             if reply is not None:
                 answers.append((reply.pack(packet), peer))
             else:
-                most -= 3  # an uncached query is slower, so it counts as four of the batch
+                most -= 3  # an uncached query is slower, so it counts as four against the batch limit
                 unknown.append((packet, peer))
         self._queries["answered"] += len(answers)
         relayed = [each for each in unknown if not self._answer(*each, answers)]
@@ -116,7 +119,11 @@ class UdpServer:
                 self._pacer.relayed(sock, len(relayed), _drops(sock))
 
     def _answer(self, packet: bytes, peer: Any, answers: list[tuple[bytes, Any]]) -> bool:
-        """Drop a packet, or add meshd's own reply to ``answers``. Return False if it is to be relayed."""
+        """Handle a DNS packet locally if possible. Return False if it must be relayed upstream instead.
+
+        meshd's reply, if any, is appended to ``answers``. Non-queries and unknown clients' packets are
+        dropped.
+        """
         if not message.is_request(packet):
             return True
         if self._directory.client(peer[0]) is None:
@@ -142,7 +149,7 @@ class UdpServer:
         relay.flush()
 
     def _respond(self, local: Any, peer: Any, reply: bytes) -> None:
-        """Send a relayed reply. The socket on which the query arrived may be closed by now."""
+        """Send an upstream server's reply to the client, even if its per-client socket has been closed."""
         sock = self._queues.get(peer[0]) or next(s for s, at, _ in self._sockets.values() if at == local)
         self._pacer.replied(sock)
         try:
@@ -171,7 +178,8 @@ class UdpServer:
     def _close_queue(self, client: str) -> None:
         fd = self._queues[client].fileno()
         with contextlib.suppress(OSError):
-            # Connect to a port that the client does not use, so that its queries go to the listening socket.
+            # Connect the socket to a UDP port that the client does not use. New queries then no longer match
+            # this socket, and arrive on the listening socket.
             self._queues[client].connect((client, 1))
         self._read(*self._sockets[fd], BATCH)
         del self._sockets[fd]

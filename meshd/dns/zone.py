@@ -24,7 +24,7 @@ DOMAIN = "mesh.internal"
 TTL_S = 5
 NEGATIVE_TTL_S = 1  # short, because clients often ask for a container just before it starts
 
-BACKENDS_PREFIX = "all."  # all.SERVICE resolves to the service's backends instead of its own address
+BACKENDS_PREFIX = "all."  # the name all.SERVICE resolves to the backends' addresses, not the service's
 
 _SUFFIX = f".{DOMAIN}"
 _ADDRESS_BYTES = {message.A: 4, message.AAAA: 16}
@@ -46,7 +46,7 @@ class ServiceNames(Protocol):
     """The services that have names in the zone."""
 
     def addresses(self, network: NetworkId, name: str) -> Sequence[bytes]:
-        """Return a service's own addresses, or nothing if the network has no such service."""
+        """Return a service's virtual IP addresses, or nothing if the network has no such service."""
 
     def backend_addresses(self, network: NetworkId, name: str) -> Sequence[bytes]:
         """Return the addresses of the backends that get an existing service's new connections."""
@@ -57,12 +57,12 @@ class ServiceNames(Protocol):
 
 @dataclass
 class Zone:
-    """A view of the cluster's names. Make a new one after every change."""
+    """Answers queries for the cluster's DNS names. It caches data, so replace it after every change."""
 
     names: Names
     endpoints: Mapping[EndpointId, Endpoint]
     networks: Mapping[NetworkId, Network]
-    records: Mapping[str, Collection[bytes]]  # from `meshctl dns add`
+    records: Mapping[str, Collection[bytes]]  # the addresses of each name added with `meshctl dns add`
     # Failed hosts; their endpoints appear in answers only if no other endpoint has the name.
     failed: Collection[HostId]
     services: ServiceNames | None = None
@@ -72,7 +72,7 @@ class Zone:
         if name == DOMAIN and kind == message.SOA:
             return Answer(NOERROR, [message.pack_record(kind, TTL_S, _SOA)])
         if name == DOMAIN or name.endswith(_SUFFIX):
-            # A resolver's search list may have appended the domain a second time.
+            # Remove ".mesh.internal", twice if the client's search list appended it to a name that had it.
             short = name[: -len(_SUFFIX)].removesuffix(_SUFFIX)
             code = NOERROR if self._exists(short, client) else NXDOMAIN
             records = self._addresses(short, kind, client) if kind in _ADDRESS_BYTES else None
@@ -94,7 +94,10 @@ class Zone:
         return None
 
     def _addresses(self, name: str, kind: int, client: Client) -> list[bytes] | None:
-        """Return the address records of a short name, or None if it has no address of either family."""
+        """Return the A or AAAA records (``kind``) of a name that is given without ".mesh.internal".
+
+        The result is empty if the name has only addresses of the other family, and None if it has no address.
+        """
         ips = self._cluster_addresses(name, client)
         if ips is None and not (ips := self.records.get(name)):
             return None
@@ -136,7 +139,7 @@ class Zone:
         return []
 
     def _exists(self, name: str, client: Client) -> bool:
-        """Return whether a name has records or subdomains. If so, NXDOMAIN would be wrong (RFC 8020)."""
+        """Return whether a name has records or subdomains, and so must not get NXDOMAIN (RFC 8020)."""
         if not name or name in self._record_names or self._cluster_addresses(name, client) is not None:
             return True
         return any(
@@ -154,7 +157,7 @@ class Zone:
         return f".{self.networks[network].name.lower()}"
 
     def _pointers(self, name: str, client: Client) -> list[bytes] | None:
-        """Return the PTR records of a reverse name, or None if it is in none of the client's networks."""
+        """Return a reverse name's PTR records, or None if its address is outside the client's networks."""
         ip = message.reversed_address(name)
         networks = [id_ for id_ in client.networks if ip and contains(self.networks[id_], ip)]
         if ip is None or not networks:
@@ -172,7 +175,10 @@ class Zone:
 
 
 def _answer(code: int, records: list[bytes], apex: bytes = b"\0") -> Answer:
-    """Build an answer. An empty one gets the SOA record of zone ``apex``, for negative caching (RFC 2308)."""
+    """Build an answer. If ``records`` is empty, add an SOA record for negative caching (RFC 2308).
+
+    ``apex`` is the packed name of the DNS zone that the SOA record belongs to.
+    """
     authority = b"" if records else message.pack_record(message.SOA, NEGATIVE_TTL_S, _SOA, apex)
     return Answer(code, records, authority)
 

@@ -1,8 +1,8 @@
-"""The constant rules of the table ``bridge meshd_policy``. docs/dataplane.md explains the design.
+"""The constant rules of the nftables table ``bridge meshd_policy``. docs/dataplane.md explains the design.
 
 Packets are judged at the isolated endpoint's own bridge port, without conntrack. "in" means towards the
-endpoint and "out" away from it. A *peer* is the other end of a flow. Each paragraph below describes the
-chains that it starts with. The prefix ``m_`` of chain and set names is omitted.
+endpoint and "out" away from it. In this package a *peer* is the other end of a flow, not another host. Each
+paragraph below begins with the names of the chains that it describes, without their prefix ``m_``.
 
 ``sent``, ``bridged``, ``delivered``: the base chains. ``sent`` runs before any address translation, and the
 other two run after the host has routed a packet, so the rules see the addresses that the container sees. A
@@ -10,11 +10,11 @@ bridge port that is not isolated costs one lookup.
 
 ``stray``: drops the traffic of an isolated endpoint whose bridge port has been renamed, and so is in no set.
 
-``requests``: peers with the same rights form a numbered *class* (classes.py). A peer is in up to three: one
-by its names and labels (map ``who``), one by its address range (map ``ranges``), and the class of all peers.
-For each, ``request`` looks up (bridge port, class, protocol, destination port). The class is held in the
-packet's priority, because services and other programs use the mark. A veth clears the priority, so a
-container cannot choose its class.
+``requests``: peers with the same rights form a numbered *class* (classes.py). A peer is in up to three
+classes: one for its names and labels (map ``who``), one for its address range (map ``ranges``), and the class
+of all peers. For each class, the chain ``request`` looks up (bridge port, class, protocol, destination port).
+The class number is held in the packet's priority, because services and other programs use the firewall mark.
+A veth clears the priority, so a container cannot choose its class.
 
 ``reply``: a reply passes if the flow that it answers is still allowed. UDP flows are remembered in the set
 ``flows``. TCP needs no entry per connection: a segment without SYN is a reply if it goes to one of the
@@ -41,21 +41,24 @@ FAMILY = "bridge"
 IN, OUT = "in", "out"
 
 ALL_PEERS = {4: 4, 6: 6}
-"""The class number that rules for any peer ("*") use in the kernel, by IP version."""
+"""By IP version: the number that stands for "any remote address" (selector "*") in the nftables sets."""
 OUTCOMES = {(IN, False): 1, (IN, True): 2, (OUT, False): 3, (OUT, True): 5}
-"""The keys of the kernel's counters of denied packets, by (direction, audit mode)."""
+"""By (direction, audit mode): the key of the nftables set element that counts such denied packets."""
 OVERFLOW = 7
-"""The key of the kernel counter that counts failures to remember a flow because a set was full."""
+"""The key of the nftables set element that counts the flows which did not fit into a full set."""
 FIRST_CLASS = 0x10000
-"""The lowest number for a class of peers. Lower ones are reserved, as for ALL_PEERS and OUTCOMES."""
+"""The lowest number that can identify a class of peers (remote ends that the policy treats alike).
 
-BLOCK_PORTS = 256  # a long port range takes one set element for each aligned block of this many ports
+Lower numbers are reserved for constants such as ALL_PEERS and OUTCOMES.
+"""
+
+BLOCK_PORTS = 256  # a long TCP or UDP port range takes one set element per aligned block of this size
 FIRST_CLIENT_PORT = 32768  # the start of Linux's default ip_local_port_range
 FLOW_S = 180
-FLOWS_MAX = 262_144  # remembered UDP flows, per direction and IP version
+FLOWS_MAX = 262_144  # limit on the UDP flows that the kernel remembers, per direction and IP version
 ROLES_MAX = 262_144
 DENIED_S = 3600
-DENIED_MAX = 16_384  # entries in each set of denied flows
+DENIED_MAX = 16_384  # size limit of each nftables set that records denied flows
 
 _PORT, _CLASS, _PROTOCOL, _NUMBER = "ifname", "classid", "inet_proto", "inet_service"
 _ADDRESSES = {4: "ipv4_addr", 6: "ipv6_addr"}
@@ -70,14 +73,15 @@ def _sets() -> dict[str, SetSpec]:
     sets = {
         "watched": _set(_PORT),  # the bridge ports of all isolated endpoints
         "macs": _set("ether_addr"),  # the MACs of the endpoints that are isolated and not merely audited
-        "related": _set(_PORT, _CLASS),  # (bridge port, class of peers) pairs that some rule applies to
+        # (bridge port, class of remote ends) pairs between which a policy rule allows some traffic.
+        "related": _set(_PORT, _CLASS),
         "serving": roles,
         "calling": roles,
         "totals": _set(_CLASS)._replace(learned=True, counted=True, size=16),
     }
     for way in (IN, OUT):
         sets |= {
-            f"isolated_{way}": _set(_PORT),  # ports isolated in this direction, enforced or audited
+            f"isolated_{way}": _set(_PORT),  # bridge ports isolated in this direction, even if in audit mode
             f"enforced_{way}": _set(_PORT),
             f"ports_{way}": _set(_PORT, _CLASS, _PROTOCOL, _NUMBER),
             f"blocks_{way}": _set(_PORT, _CLASS, _PROTOCOL, _NUMBER),
@@ -90,14 +94,16 @@ def _sets() -> dict[str, SetSpec]:
             learned=True, timeout_s=FLOW_S, size=FLOWS_MAX
         )
         sets |= {
-            f"addresses{version}": _set(address),  # the IP addresses of the endpoints in ``macs``
+            # The IP addresses of the endpoints that are isolated and not merely audited.
+            f"addresses{version}": _set(address),
             f"resolvers{version}": _set(address),
             f"checkers{version}": _set(address),  # the sources of health checks
             f"services{version}": _set(address),
             f"who{version}": SetSpec(FAMILY, (address,), (_CLASS,)),
-            # Maps (the endpoint's subnet, a range of peer addresses) to the class number of those peers.
+            # Maps (the endpoint's subnet, a range of remote addresses) to a class number. A class is a group
+            # of remote addresses that the policy treats alike.
             f"ranges{version}": SetSpec(FAMILY, (address, address), (_CLASS,), interval=True),
-            # Allowed UDP flows: (bridge port, peer's address, endpoint's UDP port, peer's UDP port).
+            # Allowed UDP flows: (bridge port, remote address, endpoint's UDP port, remote UDP port).
             f"flows_{IN}{version}": flows,
             f"flows_{OUT}{version}": flows,
             f"denied{version}": _set(_PORT, _CLASS, address, _PROTOCOL, _NUMBER)._replace(**denied),  # type: ignore[arg-type]
@@ -289,7 +295,10 @@ _ACCESSORY = Template("""
 		$cls set $own . $peer map @m_ranges$v iifname . $cls @m_related $cls set 0:0 accept
 	}
 """)
-"""ICMP errors and later fragments have no ports, so any rule between the two ends lets them pass."""
+"""The chain for ICMP errors and non-first IP fragments, which have no port numbers.
+
+Such a packet passes if any policy rule connects its two ends.
+"""
 
 _DISCOVERY = (
     "icmpv6 type { nd-router-solicit, nd-router-advert, nd-neighbor-solicit, nd-neighbor-advert, "
@@ -313,7 +322,7 @@ _NOT_SYN = "tcp flags & (syn | ack) != syn"
 
 
 def _direction(way: str, version: int) -> str:
-    """Return the chains for one direction and IP version."""
+    """Return the text of the nftables chains for one direction (IN or OUT) and IP version."""
     words, inbound = _VERSIONS[version], way == IN
     device, own, peer = ("oifname", "daddr", "saddr") if inbound else ("iifname", "saddr", "daddr")
     own_port, peer_port = ("dport", "sport") if inbound else ("sport", "dport")

@@ -32,7 +32,7 @@ _NOT_OUTSIDE = tuple(map(ipaddress.ip_network, ("224.0.0.0/4", "255.255.255.255"
 """Multicast, broadcast and link-local ranges. They reach local endpoints, so ``outside`` excludes them."""
 
 _NUMBER = struct.Struct("!H2x")
-"""A port number as the last field of a key. Only this field is repacked for each port of a range."""
+"""Packs a TCP or UDP port as the last field of an nftables set key, so the other fields can be reused."""
 
 Targets = tuple[tuple[tuple[str, int], int], ...]
 """A service's port mapping in hashable form: sorted ((protocol, service port), backend port) pairs."""
@@ -43,19 +43,19 @@ class Class(NamedTuple):
 
     version: int
     selectors: frozenset[Selector]
-    targets: Targets | None = None  # for a service's address, the backends' port for each of its ports
+    targets: Targets | None = None  # set only for a service: maps each service port to the backends' port
 
 
 class Side(NamedTuple):
     """One address of a local endpoint, paired with a direction in which the endpoint is isolated."""
 
-    port: str  # the name of its bridge port
+    port: str  # the name of the endpoint's bridge port
     way: str  # IN or OUT
     peer: Peer
 
 
 class Opening(NamedTuple):
-    """The ports that one rule opens between one local endpoint and one class of peers."""
+    """The traffic that one rule allows between a local endpoint and one group of remote ends."""
 
     side: Side
     peers: Class
@@ -85,16 +85,17 @@ class Index(Generic[K, V]):
 
 
 class ClassNumbers:
-    """Assigns each class of peers the number that stands for it in the kernel, unique across networks.
+    """Numbers the classes of peers (remote ends that the policy treats alike), uniquely across networks.
 
-    The number is a hash of the class, so a restarted daemon computes the numbers that the kernel already has.
+    The nftables sets refer to a class by its number. The number is a hash of the class, so a restarted daemon
+    computes the numbers that the kernel already has.
     """
 
     def __init__(self) -> None:
         self._taken: set[int] = set()
 
     def take(self, network: NetworkId, peers: Class) -> int:
-        """Return an unused number for a class."""
+        """Reserve and return the number that stands for a class of remote ends in the nftables sets."""
         if peers.selectors == {ANY} and peers.targets is None:
             return ALL_PEERS[peers.version]
         text = repr((peers.version, sorted(map(str, peers.selectors)), peers.targets))
@@ -105,12 +106,15 @@ class ClassNumbers:
         return number
 
     def release(self, number: int) -> None:
-        """Make a number available again."""
+        """Free the number of a deleted class for reuse."""
         self._taken.discard(number)
 
 
 class NetworkElements:
-    """One network's policy as set elements. Report changes with the ``put`` methods, then call ``flush``."""
+    """Turns one network's policy into nftables set elements.
+
+    Report changes with the ``put_*`` methods, then call ``flush``.
+    """
 
     def __init__(self, ruleset: Ruleset, numbers: ClassNumbers, id_: NetworkId, policy: Policy) -> None:
         self._ruleset = ruleset
@@ -119,7 +123,7 @@ class NetworkElements:
         self._policy = policy
         self._subnets: tuple[Subnet, ...] = ()
         self._peers: dict[Hashable, tuple[tuple[Peer, ...], Targets | None]] = {}
-        self._by_term: Index[str, Hashable] = Index()  # peers, by each of their names and labels
+        self._by_term: Index[str, Hashable] = Index()  # finds endpoints and services by name or label
         self._services: set[Hashable] = set()
         self._selectors = set(policy.selectors)  # the selectors in use at the last ``flush``
         self._classes_of: dict[Hashable, tuple[Class, ...]] = {}
@@ -128,7 +132,8 @@ class NetworkElements:
         self._classes_with: Index[Selector, Class] = Index()
         self._sides: dict[Side, frozenset[Selector]] = {}
         self._sides_with: Index[tuple[str, Selector], Side] = Index()
-        # Finds the opened ports of a local endpoint's address, of a class of peers, or of a rule.
+        # Finds the ``Opening`` objects (allowed traffic) that involve a given local address, class of remote
+        # ends or rule, so that their nftables set elements can be removed with it.
         self._openings: Index[Side | Class | Permit, Opening] = Index()
         self._stale_peers: set[Hashable] = set()
         self._stale_permits: set[Permit] = set()
@@ -138,7 +143,10 @@ class NetworkElements:
         self._join(ANY, [Class(version, frozenset([ANY])) for version in ALL_PEERS])
 
     def put_network(self, network: Network | None) -> bool:
-        """Note the subnets, which define the selectors ``host`` and ``outside``. Return True on a change."""
+        """Store the network's subnets, and return whether they have changed.
+
+        The subnets determine which addresses the selectors ``host`` and ``outside`` match.
+        """
         subnets = network.subnets if network else ()
         if subnets == self._subnets:
             return False
@@ -148,9 +156,11 @@ class NetworkElements:
         return True
 
     def put_peer(self, key: Hashable, peers: Iterable[Peer], targets: Targets | None = None) -> None:
-        """Set the addresses (``peers``) of the endpoint or service ``key``, or remove it if there are none.
+        """Add, update or remove an endpoint or a service as a possible remote end of flows.
 
-        ``targets`` is given only for a service, and maps its ports to those of its backends.
+        ``key`` identifies the endpoint or service, and ``peers`` describes each of its addresses. If
+        ``peers`` is empty, it is removed. Only a service has ``targets``, which maps its ports to its
+        backends' ports.
         """
         if key in self._peers:
             self._by_term.remove(_terms(self._peers.pop(key)[0]), key)
@@ -163,11 +173,11 @@ class NetworkElements:
         self._stale_peers.add(key)
 
     def put_permits(self, permits: Iterable[Permit]) -> None:
-        """Note permits that were added to the policy or removed from it."""
+        """Note that these permits (expanded rules, see rules.py) were added to the policy or removed."""
         self._stale_permits.update(permits)
 
     def put_sides(self, before: Set[Side], after: Set[Side]) -> None:
-        """Replace a local endpoint's sides, which are its isolated (address, direction) pairs."""
+        """Update the (address, direction) pairs for which a local endpoint is isolated."""
         for side in before - after:
             self._close(side)
             self._new_sides.discard(side)
@@ -178,12 +188,13 @@ class NetworkElements:
             self._new_sides.add(side)
 
     def flush(self) -> None:
-        """Update the ruleset's set elements for all changes since the last call."""
+        """Update the nftables set elements for all changes that were reported since the last call."""
         permits, self._stale_permits = self._stale_permits, set()
         for permit in permits - {each for each in permits if each in self._policy.permits}:
             self._close(permit)
         self._follow_selectors({end for permit in permits for end in permit[:2]})
-        peers, self._stale_peers = self._stale_peers, set()  # a new set: a cleared one stays slow to iterate
+        # Start a new Python set, because a large set stays slow to iterate after clear().
+        peers, self._stale_peers = self._stale_peers, set()
         for key in peers:
             self._classify(key)
         if self._stale_ranges:
@@ -195,14 +206,17 @@ class NetworkElements:
             self._ruleset.put(opening, self._elements(opening))
 
     def clear(self) -> None:
-        """Remove all elements. The object cannot be used afterwards."""
+        """Remove all of the network's nftables set elements. This object cannot be used afterwards."""
         self.put_sides(set(self._sides), set())
         for key in [*self._classes_of]:
             self._join(key, ())
             self._ruleset.put((self._id, key), {})
 
     def _follow_selectors(self, selectors: Iterable[Selector]) -> None:
-        """Mark peers for reclassification if they match a selector that rules have begun or ceased to use."""
+        """Handle those of ``selectors`` that the policy has just started or stopped using.
+
+        The endpoints and services that match them may now have other rights, so they are classified again.
+        """
         changed = {
             each for each in selectors if (each in self._selectors) != (each in self._policy.selectors)
         }
@@ -232,7 +246,8 @@ class NetworkElements:
             selectors, version = self._policy.selectors.matching(peer), version_of(peer.ip)
             if targets is None:
                 selectors = frozenset(each for each in selectors if each.form not in _BY_ADDRESS)
-            else:  # a service keeps "*" and CIDRs in its own class, because only that class maps its ports
+            # A service's class also includes "*" and CIDRs, as the shared classes cannot translate its ports.
+            else:
                 wanted[self._ruleset.key(f"services{version}", peer.ip)] = b""
             if key == HOST:
                 wanted[self._ruleset.key(f"checkers{version}", peer.ip)] = b""
@@ -247,7 +262,10 @@ class NetworkElements:
         self._ruleset.put((self._id, key), wanted)
 
     def _put_ranges(self) -> None:
-        """Update the set elements that map the address ranges of CIDRs and ``outside`` to classes."""
+        """Update the nftables map from remote address ranges to class numbers.
+
+        The ranges come from the rules' CIDR selectors and from the selector ``outside``.
+        """
         self._stale_ranges = False
         subnets = [ipaddress.ip_network(each.cidr) for each in self._subnets]
         selectors = [each for each in self._selectors if each.form in (Form.PREFIX, Form.OUTSIDE)]
@@ -262,7 +280,7 @@ class NetworkElements:
         self._ruleset.put((self._id, OUTSIDE), wanted)
 
     def _join(self, key: Hashable, classes: Iterable[Class]) -> None:
-        """Make the peer ``key`` a member of exactly these classes, and delete classes that become empty."""
+        """Put the remote end ``key`` into exactly these classes, and delete classes that become empty."""
         before, after = set(self._classes_of.pop(key, ())), set(classes)
         if after:
             self._classes_of[key] = tuple(after)
@@ -336,15 +354,16 @@ def _ends(permit: Permit, way: str) -> tuple[Selector, Selector]:
 
 
 def _terms(peers: tuple[Peer, ...]) -> set[str]:
-    """Return the names and labels (or "host") by which a selector can match a peer."""
+    """Return the names and labels (or "host") by which a selector can match an endpoint, service or host."""
     first = peers[0]
     return {HOST.value} if first.role is Role.HOST else {*first.names, *first.labels}
 
 
 def _port_keys(ports: Ports, targets: Targets | None) -> Iterator[tuple[str, int]]:
-    """Yield (set name, port number) for each set element that is needed to allow a range of ports.
+    """Yield (set name, port number) for each nftables set element needed to allow a TCP or UDP port range.
 
-    ``ports`` are backend ports. For a service (``targets``), yield the service ports that map to them.
+    If the destination is a service, ``targets`` maps the service's ports to its backends' ports. ``ports``
+    then refers to the backends, and the service's ports that lead to them are yielded.
     """
     if targets is not None:
         yield from (("ports", own) for (protocol, own), target in targets if ports.covers(protocol, target))
@@ -361,9 +380,14 @@ def address_ranges(
     selectors: Iterable[Selector],
     subnets: Iterable[ipaddress.IPv4Network | ipaddress.IPv6Network],
 ) -> Iterator[tuple[bytes, bytes, Class]]:
-    """Split the CIDR and ``outside`` selectors into disjoint address ranges: (first, last, peer class)."""
+    """Split the addresses that CIDR and ``outside`` selectors match into disjoint ranges.
+
+    Yields (first address, last address, class), where the class holds the selectors that match the range.
+    """
     size = 4 if version == 4 else 16
-    spans: list[tuple[int, int, Selector | None]] = []  # (start, end, selector); None: not ``outside``
+    # Address ranges as (start, end, selector). The selector None marks a range that ``outside`` must not
+    # match.
+    spans: list[tuple[int, int, Selector | None]] = []
     for selector in selectors:
         if selector == OUTSIDE:
             spans.append((0, 1 << 8 * size, OUTSIDE))
@@ -372,7 +396,8 @@ def address_ranges(
             )
         elif (prefix := prefix_of(selector)).version == version:
             spans.append((int(prefix[0]), int(prefix[-1]) + 1, selector))
-    edges: dict[int, list[int]] = {}  # address -> the spans that start or end there
+    # Address -> positions in ``spans`` of the ranges that start or end there.
+    edges: dict[int, list[int]] = {}
     for index, (start, end, _) in enumerate(spans):
         edges.setdefault(start, []).append(index)
         edges.setdefault(end, []).append(index)

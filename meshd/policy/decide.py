@@ -29,7 +29,7 @@ ISOLATABLE = (Form.ANY, Form.LABELS, Form.NAME, Form.NAME_OR_SERVICE)
 
 
 class Mode(enum.IntEnum):
-    """What happens to an endpoint's traffic if no rule allows it. The strictest isolation wins."""
+    """What happens to an endpoint's traffic that no rule allows. If several modes apply, the highest wins."""
 
     OPEN = 0
     AUDIT = 1  # the packets are counted as denied, but still delivered
@@ -51,13 +51,14 @@ class Policy:
 
     def __init__(self) -> None:
         self.isolations: dict[bytes, Isolation] = {}  # the isolations in force, by record id
-        self.rules: dict[bytes, Rule] = {}  # by record id
+        self.rules: dict[bytes, Rule] = {}  # the allow rules, by record id
         self.services: dict[str, Served] = {}
-        self.permits: dict[Permit, set[bytes]] = {}  # permit -> ids of the rules that expand to it
-        self.selectors = SelectorIndex()  # the source and destination selectors of all permits
+        # For each permit (a rule in expanded form, see rules.py): the ids of the rules that expand to it.
+        self.permits: dict[Permit, set[bytes]] = {}
+        self.selectors = SelectorIndex()  # the source and destination selectors of all expanded rules
         self._isolated: dict[bytes, Selector] = {}
         self._expanded: dict[bytes, frozenset[Permit]] = {}
-        self._mentions: dict[str, set[bytes]] = {}  # the text of a selector -> the rules that have it
+        self._mentions: dict[str, set[bytes]] = {}  # selector text -> ids of the rules that use it
         self._from: dict[Selector, set[Permit]] = {}
         self._to: dict[Selector, set[Permit]] = {}
         self._between: dict[tuple[Selector, Selector], set[Ports]] = {}
@@ -132,7 +133,10 @@ class Policy:
 
     # --- look-ups -------------------------------------------------------------------------------------------
     def mode(self, peer: Peer, direction: str) -> Mode:
-        """Return an endpoint's isolation mode. Until its labels are known, every isolation applies to it."""
+        """Return the isolation mode of one end of a flow, for INGRESS or EGRESS.
+
+        While the container runtime has not yet reported an endpoint's labels, every isolation applies to it.
+        """
         if peer.role is not Role.ENDPOINT:
             return Mode.OPEN
         modes = (
@@ -144,20 +148,20 @@ class Policy:
         return max(modes, default=Mode.OPEN)
 
     def permits_from(self, source: Selector) -> Set[Permit]:
-        """Return the permits that have this source."""
+        """Return the permits (expanded rules) that have this source selector."""
         return self._from.get(source, frozenset())
 
     def permits_to(self, destination: Selector) -> Set[Permit]:
-        """Return the permits that have this destination."""
+        """Return the permits (expanded rules) that have this destination selector."""
         return self._to.get(destination, frozenset())
 
     def ports_between(self, source: Selector, destination: Selector) -> Set[Ports]:
-        """Return the ports of the permits that have this source and this destination."""
+        """Return the protocols and port ranges that rules with exactly these two selectors allow."""
         return self._between.get((source, destination), frozenset())
 
 
 def _isolated(isolation: Isolation) -> Selector:
-    """Return an isolation's selector. If this version cannot parse it, all endpoints are isolated."""
+    """Return an isolation's selector, or "*" (all endpoints) if this meshd cannot understand the selector."""
     try:
         selector = parse_selector(isolation.selector)
     except BadRequest:
@@ -174,10 +178,11 @@ def _discard(index: dict, key: object, value: object) -> None:  # type: ignore[t
 class Verdict(NamedTuple):
     """The outcome for one flow."""
 
-    dropped: tuple[str, ...] = ()  # EGRESS if the source's host drops it, INGRESS if the destination's does
-    audited: tuple[str, ...] = ()  # the directions that would drop it if they were not in audit mode
-    rules: tuple[bytes, ...] = ()  # the ids of the rules that allow it
-    exempt: bool = False  # a DNS query or a health check, which needs no rule
+    # The directions that drop the flow: EGRESS on the source's host, INGRESS on the destination's host.
+    dropped: tuple[str, ...] = ()
+    audited: tuple[str, ...] = ()  # the directions in which only audit mode lets the flow pass
+    rules: tuple[bytes, ...] = ()  # the ids of the rules that allow the flow
+    exempt: bool = False  # the flow is a DNS query or a health check, and so needs no rule
 
     @property
     def allowed(self) -> bool:

@@ -20,7 +20,9 @@ from meshd.runtime.tables import Tables
 
 QUERY = "policy-denied"
 FLOWS_MAX = 2000  # limit on the flows that one host reports; a port scan produces far more
-CALLERS_MAX = 3  # if more external addresses are denied on one port, suggest one rule for `outside`
+# If more external addresses than this are denied on one TCP or UDP port, meshd suggests one rule for the
+# selector `outside` instead of a rule for each address.
+CALLERS_MAX = 3
 
 
 class DeniedFlow(msgspec.Struct, frozen=True, rename={"source": "from", "destination": "to"}):
@@ -97,7 +99,10 @@ async def answer(cluster: Cluster, body: bytes) -> Denials:
 
 
 def _named(cluster: Cluster, network: NetworkId, entries: list[Denied]) -> Iterator[tuple[DeniedFlow, int]]:
-    """Yield each denied flow with its packet count. The IPv4 and IPv6 forms of a flow compare equal."""
+    """Yield each flow that is still denied, with names in place of its addresses, and its packet count.
+
+    The IPv4 and IPv6 flows between the same two names compare equal, so the caller can add their counts.
+    """
     policy, shown = cluster.part(Policies).of(network), cluster.networks.shown(network) or ""
     others = _parties(cluster, network, policy, {each.peer_ip for each in entries})
     outsiders = Counter(
@@ -130,7 +135,7 @@ def _named(cluster: Cluster, network: NetworkId, entries: list[Denied]) -> Itera
 
 
 def _parties(tables: Tables, network: NetworkId, policy: Policy, ips: set[bytes]) -> dict[bytes, Party]:
-    """Identify the service, endpoint, host or other peer behind each address."""
+    """Identify what each address belongs to: a service, an endpoint, a host or something else."""
     found: dict[bytes, Party] = {}
     for name, service in policy.services.items():
         found |= {ip: Party(name, service.peer(ip), name) for ip in ips.intersection(service.ips)}

@@ -20,10 +20,10 @@ LIST_THEM = "meshctl policy ls lists the rules and isolations"
 
 
 class Edited(NamedTuple):
-    """The result of a command."""
+    """The rules or isolations that a command added or removed, and any warnings."""
 
     entries: Sequence[Entry]
-    changed: bool  # False if the entries already existed
+    changed: bool  # False if the requested rules or isolations already existed
     warnings: list[str]
 
 
@@ -33,7 +33,7 @@ class Editor:
     def __init__(self, cluster: Cluster, policies: Policies) -> None:
         self._cluster, self._policies = cluster, policies
         self.lock = trio.Lock()
-        """Held from the validation of a change until all hosts have confirmed it."""
+        """Serialises policy changes: held from a change's validation until all hosts confirm the change."""
 
     async def isolate(self, network: str, select: str, *, ingress: bool, egress: bool, audit: bool) -> Edited:
         """Isolate endpoints, or switch audit mode. Raises BadRequest, NotFound, Conflict, Unavailable."""
@@ -56,7 +56,7 @@ class Editor:
         return Edited(wanted, bool(new or replaced), warnings)
 
     async def allow(self, network: str, source: str, destination: str, ports: Sequence[str]) -> Edited:
-        """Add a rule. Raises as ``isolate`` does."""
+        """Add a rule. Raises BadRequest, NotFound, Conflict, Unavailable."""
         async with self.lock:
             item = networks.resolve(self._cluster, network)
             facts, policy = networks.facts(item), self._policies.of(item.id)
@@ -68,7 +68,7 @@ class Editor:
             return Edited([rule], True, await self._take(item, Step(add=(rule,))))
 
     async def remove(self, id_prefix: str) -> Edited:
-        """Remove a rule or an isolation. Raises as ``isolate`` does."""
+        """Remove a rule or an isolation. Raises BadRequest, NotFound, Conflict, Unavailable."""
         start = id_prefix.lower()
         if len(start) < ID_PREFIX_MIN_CHARS or not set(start) <= set(string.hexdigits):
             what = f"{id_prefix[:80]!r} is not an id, which has at least {ID_PREFIX_MIN_CHARS} hex digits"
@@ -85,14 +85,14 @@ class Editor:
             return Edited(found, True, await self._take(item, Step(remove=tuple(found))))
 
     def entries(self, network: NetworkId | None = None) -> Iterator[tuple[bytes, Entry]]:
-        """Yield the isolations and rules of one live network, or of all, with their ids."""
+        """Yield (id, isolation or rule) for ``network`` or, if it is None, for all existing networks."""
         for id_, policy in self._policies.networks.items():
             if id_ in self._cluster.networks and network in (None, id_):
                 yield from policy.isolations.items()
                 yield from policy.rules.items()
 
     def records_of(self, step: Step, *, local: bool) -> list[Item]:
-        """Return the records and tombstones that add and remove a step's rules and isolations."""
+        """Build the records for the rules and isolations that ``step`` adds, and tombstones for removals."""
         me, now_ms = self._cluster.me, self._cluster.wall_ms()
         items = [
             records.written(each, self._stored(each, local=local), me, local=local, now_ms=now_ms)

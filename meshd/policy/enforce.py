@@ -22,8 +22,11 @@ REFUSED = AlarmKind("policy-refused", check="policy", fatal=True)
 LOST = AlarmKind("policy-lost", check="policy")
 FULL = AlarmKind("policy-flows-full", check="policy")
 
-PRUNE_S = 600.0  # how often the TCP ports of endpoints that are no longer isolated are deleted from the sets
-FULL_SHOWN_S = 300.0  # how long the FULL alarm lasts after the kernel last had no room to remember a flow
+# How often meshd deletes the client and server ports that the kernel recorded for formerly isolated
+# endpoints.
+PRUNE_S = 600.0
+# How long the alarm policy-flows-full stays raised after a flow last failed to fit into the nftables sets.
+FULL_SHOWN_S = 300.0
 
 
 class Enforcer:
@@ -34,7 +37,8 @@ class Enforcer:
         self.tables = PolicyTables(
             cluster.me, policies, cluster.networks, cluster.endpoints, cluster.attachments
         )
-        self._totals = Counter[int]()  # denied packets since the daemon started, by chains.OUTCOMES key
+        # Denied packets since the daemon started. chains.OUTCOMES gives the key for each direction and mode.
+        self._totals = Counter[int]()
         self._last_read: dict[int, int] | None = None
         self._full_at = float("-inf")
 
@@ -53,7 +57,10 @@ class Enforcer:
         return [*parse_denied(found, {port.name: id_ for id_, port in self.tables.ports.items()})]
 
     async def maintain(self) -> None:
-        """Forget deleted bridge ports, read the packet counters and update alarms. Raises KernelError."""
+        """Remove deleted bridge ports from the nftables sets, read the drop counters, and update the alarms.
+
+        Raises KernelError.
+        """
         cluster, tables = self._cluster, self.tables
         tables.release_lost()
         self._update_alarms()
@@ -65,7 +72,7 @@ class Enforcer:
 
     async def start_counting(self) -> None:
         """Read the kernel's counters at start-up, as the baseline for this daemon's totals."""
-        with contextlib.suppress(KernelError):  # ``maintain`` tries again
+        with contextlib.suppress(KernelError):  # the periodic job ``maintain`` reads them again
             await self._read_counters()
 
     async def _read_counters(self) -> None:
@@ -75,14 +82,18 @@ class Enforcer:
         counters = {int.from_bytes(each.key, sys.byteorder): usage.packets for each, usage in found.items()}
         for number, packets in counters.items() if self._last_read is not None else ():
             before = (self._last_read or {}).get(number, 0)
-            added = packets - before if packets >= before else packets  # a recreated table starts at 0
+            # If the counter has fallen, the nftables table was recreated and counts from 0 again.
+            added = packets - before if packets >= before else packets
             self._totals[number] += added
             if added and number == OVERFLOW:
                 self._full_at = cluster.now()
         self._last_read = counters
 
     async def prune(self) -> None:
-        """Delete formerly isolated endpoints' TCP ports from the kernel's sets. Raises KernelError."""
+        """Delete the TCP client and server ports that the kernel recorded for formerly isolated endpoints.
+
+        Raises KernelError.
+        """
         reconciler, tables = self._cluster.reconciler, self.tables
         for name in ("serving", "calling") if tables.ports else ():
             found = await reconciler.learned(tables, name)

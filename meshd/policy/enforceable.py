@@ -1,4 +1,4 @@
-"""Refuses an isolation that could not be enforced, and raises an alarm if one no longer can be."""
+"""Refuses a new isolation that could not be enforced, and raises alarms if an existing one can be evaded."""
 
 import msgspec
 
@@ -41,7 +41,7 @@ async def check_isolation(cluster: Cluster, network_id: NetworkId, network: Netw
 
 
 async def answer(tables: Tables, body: bytes) -> list[str]:
-    """Answer a query for the local endpoints on a network that may forward packets, and so evade policy."""
+    """Tell another host which local endpoints of a network could evade policy (--allow forwarding)."""
     return _forwarders(tables, msgspec.json.decode(body, type=bytes))
 
 
@@ -51,7 +51,7 @@ def _forwarders(tables: Tables, network: NetworkId) -> list[str]:
 
 
 def update_alarms(cluster: Cluster, policies: Policies) -> None:
-    """Raise alarms if an isolation can be evaded, through a host with an old meshd or a router endpoint."""
+    """Raise alarms if a host's old meshd, or a local endpoint that forwards packets, undermines isolation."""
     isolated = [
         id_ for id_, policy in policies.networks.items() if policy.isolations and id_ in cluster.networks
     ]

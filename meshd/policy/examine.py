@@ -23,7 +23,7 @@ from meshd.policy.selectors import (
 from meshd.services.spec import port_maps
 
 APP_LABELS = ("app", "app.kubernetes.io/name")
-"""Label keys that a suggested rule prefers to an endpoint's name, so that it covers replicas too."""
+"""A suggested rule selects an endpoint by one of these labels, if it has one, to cover its replicas too."""
 
 _Prefix = ipaddress.IPv4Network | ipaddress.IPv6Network
 _EVERYWHERE = {4: ipaddress.ip_network("0.0.0.0/0"), 6: ipaddress.ip_network("::/0")}
@@ -35,7 +35,8 @@ class Party(NamedTuple):
     name: str
     peer: Peer
     service: str = ""  # if this party is a backend that is reached through a service, that service's name
-    # No endpoint matched, so this party is a stand-in with only the selector's name or labels.
+    # True if no endpoint matched the selector. This end of the flow is then a stand-in, which has only the
+    # name or the labels that the selector asks for.
     imagined: bool = False
 
 
@@ -44,7 +45,7 @@ class Outcome(NamedTuple):
 
     source: Party
     destination: Party
-    ports: Ports  # a single port, as the destination sees it
+    ports: Ports  # the protocol and destination port; for a call to a service, the backend's port
     verdict: Verdict
 
 
@@ -83,7 +84,10 @@ class Scene(NamedTuple):
     def outcomes(
         self, source: Party, destination: Party, port: Ports, *, direct: bool = False
     ) -> Iterator[Outcome]:
-        """Judge the flows between two ends. ``direct`` adds those that bypass the destination's service."""
+        """Judge the flows between two ends.
+
+        If the destination is a service's backend, ``direct`` also judges flows that bypass the service.
+        """
         yield (usual := self._outcome(source, destination, port))
         if not usual.destination.service:
             return
@@ -96,9 +100,10 @@ class Scene(NamedTuple):
             yield self._outcome(source, destination._replace(service=""), each)
 
     def _entered(self, source: Party, destination: Party, asked: Ports) -> Ports:
-        """If ``asked`` is a port that the destination's service publishes, return the service port behind it.
+        """Translate a host port that the destination's service publishes into the service's port.
 
-        A number that is also a port of the service or its backends is not translated.
+        ``asked`` is returned unchanged if it is no such port, if the service or its backends use the same
+        number, or if the source is neither a host nor an outside address.
         """
         service = self.policy.services.get(destination.service)
         if service is None or source.peer.role not in (Role.OUTSIDE, Role.HOST) or asked.first != asked.last:
@@ -129,7 +134,7 @@ class Scene(NamedTuple):
         return Outcome(source, destination, Ports(port.protocol, target, target), both)
 
     def parties(self, selector: Selector) -> list[Party]:
-        """Return the endpoints and addresses that match. Of those with equal rights, keep only one."""
+        """Return the matching endpoints and addresses, but only one from each group with equal rights."""
         kinds: dict[object, Party] = {}
         for party in self._all_parties(selector):
             peer, policy = party.peer, self.policy
@@ -163,7 +168,11 @@ class Scene(NamedTuple):
                     yield Party(endpoint.name, peer)
 
     def _addresses(self, selector: Selector) -> Iterator[Party]:
-        """Yield sample non-endpoint addresses: the gateways, and one at each boundary of a policy CIDR."""
+        """Yield sample addresses that match ``selector`` and belong to no endpoint.
+
+        The candidates are the gateways, and the addresses at the boundaries of the subnets and the rules'
+        CIDRs.
+        """
         subnets = [ipaddress.ip_network(subnet.cidr) for subnet in self.network.subnets]
         prefixes: list[_Prefix] = [*subnets, *(_EVERYWHERE[each.version] for each in subnets)]
         prefixes += (
@@ -188,7 +197,7 @@ class Scene(NamedTuple):
                 yield Party(peer.role.value, peer)
 
     def _ports(self, source: Party, destination: Party, asked: Ports) -> list[Ports]:
-        """Split ``asked`` into port ranges with a uniform verdict, and return one sample port from each."""
+        """Return sample ports from the range ``asked``: one for each part that has a uniform verdict."""
         policy, service = self.policy, self.policy.services.get(destination.service)
         flows = {(ICMP, 0), (TCP, 1), (UDP, 1), (asked.protocol or ICMP, asked.first)}
         flows |= {
@@ -213,7 +222,7 @@ def _imagined(selector: Selector) -> Party:
 
 
 def selector_for(peer: Peer, policy: Policy) -> str:
-    """Return the selector by which a new rule would best name a peer, or "" if none is safe to suggest."""
+    """Return the best selector for one end of a flow in a suggested rule, or "" if none is safe."""
     if peer.role is Role.HOST:
         return str(HOST)
     if peer.role in (Role.OUTSIDE, Role.DAEMON):

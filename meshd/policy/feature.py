@@ -1,4 +1,4 @@
-"""Connects network policy to the daemon: records, routes, queries and events. enforce.py adds the kernel."""
+"""Connects network policy to the daemon: records, routes, queries and events. enforce.py adds nftables."""
 
 from functools import partial
 

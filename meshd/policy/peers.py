@@ -16,9 +16,9 @@ class Role(enum.Enum):
 
     ENDPOINT = "endpoint"  # the only role that can be isolated
     SERVICE = "service"  # a service's address, which a caller uses before its host picks a backend
-    HOST = "host"  # a gateway of the network, or a host's own endpoint on it
+    HOST = "host"  # a gateway of the network, or a host's --host-access endpoint
     DAEMON = "daemon"  # the name server's address, from which health checks are also sent
-    OUTSIDE = "outside"  # not in the network's subnets
+    OUTSIDE = "outside"  # an address outside the network's subnets
     # An address in the network's subnets that has no record here, or a link-local or multicast one.
     UNKNOWN = "unknown"
 
@@ -27,15 +27,15 @@ class Peer(NamedTuple):
     """One end of a flow."""
 
     role: Role
-    ip: bytes = b""  # packed; b"" if unspecified, and then no CIDR selector matches
-    names: tuple[str, ...] = ()  # name and aliases, in lower case
-    labels: tuple[str, ...] = ()  # sorted "key=value"
+    ip: bytes = b""  # the packed address; b"" if unspecified, in which case no CIDR selector matches
+    names: tuple[str, ...] = ()  # the endpoint's name and aliases, in lower case
+    labels: tuple[str, ...] = ()  # the endpoint's labels as "key=value", sorted
     pending: bool = False  # the container runtime may still add names and labels
-    resolver: bool = False  # a DNS server of the host, whose queries are redirected to meshd
+    resolver: bool = False  # this is one of the host's DNS servers; queries to it are redirected to meshd
 
 
 def endpoint_peer(endpoint: Endpoint, ip: bytes = b"") -> Peer:
-    """Describe an endpoint at one of its addresses."""
+    """Describe an endpoint as one end of a flow that uses its address ``ip``."""
     if endpoint.ifname == names.host(endpoint.network):
         return Peer(Role.HOST, ip)
     return Peer(Role.ENDPOINT, ip, tuple(names_of(endpoint)), endpoint.labels, endpoint.labels_pending)

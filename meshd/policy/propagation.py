@@ -19,7 +19,9 @@ T = TypeVar("T")
 
 CAPABILITY = "policy"
 QUERY = "policy-has"
-ARRIVES_S = 4.0  # how long a host waits for a change to arrive; enough to repair a lost gossip datagram
+# How long a host that is asked to confirm a change waits for the records. This is enough time for
+# anti-entropy to replace a lost gossip datagram.
+ARRIVES_S = 4.0
 ANSWERS_S = ARRIVES_S + 1
 POLL_FIRST_S, POLL_LAST_S = 0.002, 0.1
 HOSTS_AT_ONCE = 64
@@ -33,7 +35,7 @@ _Stamps = list[tuple[int, bytes, int, int]]  # per record: kind, id, version.inc
 async def ask_each(
     cluster: Cluster, hosts: Iterable[HostId], name: str, question: object, shape: type[T]
 ) -> dict[HostId, T]:
-    """Query those of ``hosts`` that are alive, concurrently. Return the answers that arrived in time."""
+    """Send the query ``name`` to all live ``hosts`` concurrently. Return the answers that came in time."""
     answers: dict[HostId, T] = {}
     limiter = trio.CapacityLimiter(HOSTS_AT_ONCE)
 
@@ -50,7 +52,7 @@ async def ask_each(
 
 
 def policy_hosts(tables: Tables) -> set[HostId]:
-    """Return the members whose version has network policy, whether or not they are reachable."""
+    """Return the hosts whose version of meshd supports network policy, including unreachable hosts."""
     gone = tables.gone()
     old = capabilities.lacking(CAPABILITY, tables.members.values(), gone)
     return (tables.members.keys() - gone - {member.id for member in old}) | {tables.me}
@@ -62,7 +64,10 @@ def named(tables: Tables, hosts: Iterable[HostId]) -> str:
 
 
 class Rollout:
-    """Commits a command's changes and waits for all hosts to confirm, except those that timed out earlier."""
+    """Commits a command's changes, and waits until all hosts confirm them.
+
+    A host that has failed to confirm one change is not asked about the later ones.
+    """
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
@@ -101,7 +106,10 @@ class Rollout:
 
 
 async def answer(tables: Tables, programmed: Callable[[], Awaitable[str]], body: bytes) -> str:
-    """Wait until the records listed in ``body`` have arrived and are in the kernel. Return any error text."""
+    """Confirm a policy change to the host that made it: wait until this host enforces the listed records.
+
+    Returns the kernel's error message, or "" on success. Raises Unavailable if the records do not arrive.
+    """
     missing, pause = msgspec.json.decode(body, type=_Stamps), POLL_FIRST_S
     deadline = trio.current_time() + ARRIVES_S
     while missing := [stamp for stamp in missing if not _has(tables, *stamp)]:

@@ -36,17 +36,17 @@ def id_of(entry: Entry) -> bytes:
 
 
 def kind_of(entry: Entry, *, local: bool) -> Kind:
-    """Return an entry's record kind. ``local`` is true on a network that exists on this host only."""
+    """Return the record kind of a rule or an isolation. ``local`` means that its network is host-local."""
     if isinstance(entry, Rule):
         return Kind.LOCAL_RULE if local else Kind.RULE
     return Kind.LOCAL_ISOLATION if local else Kind.ISOLATION
 
 
 def written(entry: Entry, before: Item | None, writer: HostId, *, local: bool, now_ms: int = 0) -> Item:
-    """Return the record that adds a rule or an isolation. ``before`` is its tombstone, if there is one.
+    """Build the record that adds a rule or an isolation. ``before`` is any earlier record or tombstone of it.
 
     The version is the wall-clock time, so that the record outranks an old tombstone that this host has
-    missed. A tombstone's version is only 1 above the removed record's, so adding the entry again wins.
+    missed. A tombstone's version is only 1 above the removed record's, so a later addition outranks it.
     """
     counter = max(now_ms, 0 if before is None else before.version.counter + 1)
     return Item(kind_of(entry, local=local), id_of(entry), Version(0, counter, writer), entry)
@@ -79,15 +79,15 @@ class Policies:
         self.listeners: list[Callable[[Update], None]] = []
         """Called after each change that affects what is allowed."""
         self.networks: dict[NetworkId, Policy] = {}
-        """The networks that have had a rule, an isolation or a service."""
-        self._isolations: dict[NetworkId, dict[bytes, Item]] = {}  # tombstones included
+        """The policy of each network that has, or once had, a rule, an isolation or a service."""
+        self._isolations: dict[NetworkId, dict[bytes, Item]] = {}  # isolation records and their tombstones
 
     def of(self, network: NetworkId) -> Policy:
         """Return a network's policy, which is empty if it has none."""
         return self.networks.get(network) or Policy()
 
     def follow(self, change: Change) -> None:
-        """Apply a change of a record of one of KINDS."""
+        """Update a network's policy after the record of a rule or an isolation has changed."""
         item, id_ = change.item, change.key.id
         body, before = getattr(item or change.before, "body", None), getattr(change.before, "body", None)
         if isinstance(body, Entry) and isinstance(before, Entry) and before.network != body.network:
@@ -126,7 +126,11 @@ class Policies:
 
 
 def _in_force(items: Mapping[bytes, Item]) -> dict[bytes, Isolation]:
-    """Return the isolations to enforce. A removed one stays until those listed in its tombstone arrive."""
+    """Return the isolations to enforce, given a network's isolation records and tombstones.
+
+    A tombstone lists the isolations that remain after the removal. Until this host has all of those, the
+    removed isolation stays in force.
+    """
 
     def has(id_: bytes, counter: int) -> bool:
         return id_ in items and items[id_].version.counter >= counter

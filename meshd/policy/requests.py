@@ -1,4 +1,4 @@
-"""Turns what an operator asks for into the bodies of rules and isolations, and back into words. No I/O."""
+"""Validates and builds the rules and isolations that an operator asks for, and describes them. No I/O."""
 
 from collections.abc import Iterable, Mapping
 
@@ -16,7 +16,7 @@ from meshd.state.networks import allowed
 from meshd.state.networks.lan import LAN_DRIVERS
 
 RULES_MAX = 20_000  # per network
-ISOLATIONS_MAX = 256  # per network; bounded because an isolation's tombstone lists all the others
+ISOLATIONS_MAX = 256  # isolations per network; limited because each tombstone lists all other isolations
 POSES = "can send from other endpoints' addresses"
 
 _NO_ENDPOINT = (Form.HOST, Form.OUTSIDE)
@@ -57,13 +57,16 @@ def isolations_of(
 
 
 def _isolated_text(selector: Selector) -> str:
-    """Format a selector for a record. "name:" is kept only if the name looks like a keyword or an address."""
+    """Format an isolation's selector. A name gets the prefix "name:" only if it could be misread without it.
+
+    That is the case if the name is a keyword such as "host", or starts with a digit like an address.
+    """
     plain = selector.form is Form.NAME and selector.value not in KEYWORDS and not selector.value[0].isdigit()
     return selector.value if plain else str(selector)
 
 
 def other_mode(isolation: Isolation) -> Isolation:
-    """Return the same isolation with audit mode toggled. Adding either of the two replaces the other."""
+    """Return a copy of an isolation with audit mode toggled. Adding an isolation removes this counterpart."""
     return msgspec.structs.replace(isolation, audit=not isolation.audit)
 
 

@@ -20,22 +20,23 @@ class Permit(NamedTuple):
 class Served(NamedTuple):
     """The part of a service that policy depends on."""
 
-    backends: Selector  # LABELS or NAME
+    backends: Selector  # the selector that matches the service's backends, by labels or by name
     targets: Mapping[tuple[str, int], int]  # (protocol, the service's port) -> the backends' port
     ips: tuple[bytes, ...] = ()  # the service's addresses
 
     def peer(self, ip: bytes = b"") -> Peer:
-        """Describe the service's address as one end of a flow. It gets its backends' name or labels."""
+        """Describe the service's address as one end of a flow, with the name or labels of its backends."""
         if self.backends.form is Form.LABELS:
             return Peer(Role.SERVICE, ip, labels=tuple(self.backends.value.split(",")))
         return Peer(Role.SERVICE, ip, names=(self.backends.value,))
 
 
 def expand(rule: Rule, services: Mapping[str, Served]) -> frozenset[Permit]:
-    """Expand a rule into permits. ``services`` are those of its network, by name.
+    """Expand a rule into permits: simpler rules with one port range and no service names.
 
-    Resolving a service's name only adds permits, so a host that has not received the service allows less,
-    never more. A rule that only a later version of meshd can read allows nothing.
+    ``services`` are the network's services, by name. Resolving a service's name only adds permits, so a host
+    that has not received the service's record allows less, never more. A rule that only a later version of
+    meshd can read allows nothing.
     """
     try:
         source, destination = parse_selector(rule.source), parse_selector(rule.destination)

@@ -50,7 +50,7 @@ class Judgement(msgspec.Struct, frozen=True):
 
 
 def scene_of(cluster: Cluster, network: NetworkId, endpoints: Iterable[Endpoint] | None = None) -> Scene:
-    """Describe a live network as this host knows it, by default with all its endpoints."""
+    """Collect a network's policy, services and ``endpoints`` (by default all), for judging flows."""
     if endpoints is None:
         endpoints = (cluster.endpoints[id_] for id_ in cluster.endpoints.on(network))
     published = {each.name: each.published for each in cluster.part(ServiceTable).on(network).values()}
@@ -92,7 +92,10 @@ def judge(cluster: Cluster, source: str, destination: str, port: str, network: s
 def judge_trace(
     cluster: Cluster, source: Endpoint, target: Endpoint | None, ip: str, port: int, *, udp: bool = False
 ) -> Judgement | None:
-    """Judge the flow that `meshctl trace` probes (a ping if ``port`` is 0). None if nothing is isolated."""
+    """Judge the flow that `meshctl trace` probes, which is a ping if ``port`` is 0.
+
+    Returns None if the source's network has no isolation.
+    """
     if not cluster.part(Policies).of(source.network).isolations:
         return None
     scene = scene_of(cluster, source.network, None if target is None else [target])
@@ -135,7 +138,7 @@ def _is_on(selector: Selector, scene: Scene) -> bool:
 def _judgement(
     scene: Scene, network: str, outcomes: list[Outcome], asked: Sequence[Selector | None], ports: Ports
 ) -> Judgement:
-    """Combine the verdicts on sample flows into one judgement, which explains the most restricted flow."""
+    """Combine the verdicts on sample flows into one judgement, which reports the flow that fares worst."""
     if isolates_ports(scene.network) and any(
         each.source.peer.role is each.destination.peer.role is Role.ENDPOINT for each in outcomes
     ):

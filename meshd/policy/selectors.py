@@ -15,7 +15,7 @@ from meshd.state import labels
 K = TypeVar("K")
 
 SELECTOR_MAX_CHARS = 255
-PORTS_MAX = 64  # per rule
+PORTS_MAX = 64  # limit on the ports and port ranges of one rule
 NAME_PREFIX = "name:"
 FORMS = "a selector is a name, a service, labels (app=web,tier=front), a CIDR, host, outside or *"
 
@@ -28,12 +28,12 @@ class Form(enum.IntEnum):
     """What a selector matches."""
 
     ANY = enum.auto()  # every address
-    HOST = enum.auto()  # the network's gateways, and the hosts' own endpoints on it
+    HOST = enum.auto()  # the network's gateways, and the hosts' --host-access endpoints
     OUTSIDE = enum.auto()  # addresses that are not in the network's subnets
     PREFIX = enum.auto()  # the addresses of a CIDR
-    LABELS = enum.auto()  # endpoints that have all the labels
-    NAME = enum.auto()  # endpoints with this name or alias, written name:NAME
-    NAME_OR_SERVICE = enum.auto()  # like NAME, plus the backends of the service with this name
+    LABELS = enum.auto()  # endpoints that have all of the selector's labels
+    NAME = enum.auto()  # endpoints with the given name or alias; written name:NAME
+    NAME_OR_SERVICE = enum.auto()  # endpoints with the given name, and backends of the service so named
 
 
 class Selector(NamedTuple):
@@ -87,7 +87,7 @@ def prefix_of(selector: Selector) -> ipaddress.IPv4Network | ipaddress.IPv6Netwo
 
 
 def matches(selector: Selector, peer: Peer) -> bool:
-    """Return whether a selector matches one end of a flow. A service's name counts as a plain name."""
+    """Return whether a selector matches one end of a flow. Service names are not resolved to backends."""
     match selector.form:
         case Form.ANY:
             return True
@@ -104,13 +104,15 @@ def matches(selector: Selector, peer: Peer) -> bool:
 
 
 class SelectorIndex:
-    """A multiset of selectors that finds those matching a peer without scanning them all."""
+    """A multiset of selectors. It finds the selectors that match one end of a flow without trying each."""
 
     def __init__(self) -> None:
         self._uses: Counter[Selector] = Counter()
-        # How many selectors start with each list of labels: "a=1,b=2" counts under "a=1" and "a=1,b=2".
+        # Counts the label selectors by each prefix of their labels. The selector "a=1,b=2" is counted under
+        # both "a=1" and "a=1,b=2".
         self._label_paths: Counter[str] = Counter()
-        self._lengths: Counter[tuple[int, int]] = Counter()  # (IP version, prefix length) of PREFIX selectors
+        # Counts the CIDR selectors by (IP version, prefix length).
+        self._lengths: Counter[tuple[int, int]] = Counter()
 
     def __iter__(self) -> Iterator[Selector]:
         return iter(self._uses)
@@ -172,7 +174,7 @@ class Ports(NamedTuple):
         return f"{self.first}{f'-{self.last}' if self.last != self.first else ''}/{self.protocol}"
 
     def covers(self, protocol: str, port: int) -> bool:
-        """Return whether this includes a destination port. ``port`` is 0 for ICMP."""
+        """Return whether this range includes a protocol and destination port. ``port`` is 0 for ICMP."""
         return not self.protocol or (protocol == self.protocol and self.first <= port <= self.last)
 
 

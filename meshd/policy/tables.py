@@ -30,10 +30,11 @@ class Port(NamedTuple):
 
 
 class PolicyTables(Ruleset):
-    """The table ``bridge meshd_policy``. It exists while this host has an isolated endpoint.
+    """The nftables table ``bridge meshd_policy``, which exists while this host has an isolated endpoint.
 
-    The constructor takes the cluster's live lookup tables, not copies. Reported changes are collected, and
-    become set elements just before the next kernel write, so a burst of records costs one transaction.
+    The constructor takes the cluster's lookup tables themselves, not copies. Reported changes are collected,
+    and become nftables set elements just before the next kernel write. So a burst of records costs one
+    transaction.
     """
 
     def __init__(
@@ -49,7 +50,7 @@ class PolicyTables(Ruleset):
         self.leaving: set[str] = set()
         """The bridge ports of removed endpoints. They stay isolated until ``port_deleted`` is called."""
         self.lost: dict[NetworkId, set[str]] = {}
-        """By network: the bridge ports that keep their old rules, because the policy's records are lost."""
+        """For each network whose policy records are lost: the bridge ports that keep their previous rules."""
         self.recorded: set[NetworkId] = set()
         """The networks for which this host has an isolation record, even a tombstone."""
         self._me = me
@@ -59,7 +60,8 @@ class PolicyTables(Ruleset):
         self._attachments = attachments
         self._coming: dict[EndpointId, tuple[Endpoint, Attachment]] = {}
         self._numbers = ClassNumbers()
-        self._elements: dict[NetworkId, NetworkElements] = {}  # only for networks with isolated ports
+        # The nftables set elements of each network that has an isolated endpoint on this host.
+        self._elements: dict[NetworkId, NetworkElements] = {}
         self._ports_on: Index[NetworkId, EndpointId] = Index()
         self._stale_ports: set[EndpointId] = set()
         self._stale_isolations: set[NetworkId] = set()
@@ -91,15 +93,17 @@ class PolicyTables(Ruleset):
             self.defer(self._flush)
 
     def port_deleted(self, name: str) -> None:
-        """Remove the set elements of a detached endpoint's bridge port, now that its device is deleted."""
+        """Remove a detached endpoint's bridge port from the nftables sets, now that the device is deleted."""
         if name in self.leaving:
             self.leaving.remove(name)
             self.put(name, {})
 
     def keep_inherited(self, inherited: Mapping[Element, bytes]) -> None:
-        """At start-up, keep the rules of isolated bridge ports whose network has no isolation record.
+        """At start-up, keep enforcing the previous policy on networks whose policy records were lost.
 
-        Removing an isolation leaves a tombstone. If there is not even a tombstone, the records were lost.
+        ``inherited`` holds the nftables set elements that the previous daemon left in the kernel. Removing an
+        isolation leaves a tombstone. So if a bridge port is isolated in the kernel, but its network has
+        neither an isolation nor a tombstone, the records were lost.
         """
         watched = {port_of(element) for element in inherited if element.set == "watched"}
         for id_, attachment in self._attachments.items():
@@ -111,7 +115,10 @@ class PolicyTables(Ruleset):
             self.put(("lost", network), kept)
 
     def release_lost(self) -> None:
-        """Drop the rules kept after a loss of records, once the network has records or lacks those ports."""
+        """Remove the nftables set elements that were kept because a network's policy records were lost.
+
+        This happens once the network has an isolation record again, or all affected endpoints are detached.
+        """
         ports = {each.host_if for each in self._attachments.values()} if self.lost else set()
         for network in [*self.lost]:
             if network in self.recorded or ports.isdisjoint(self.lost[network]):
@@ -119,7 +126,7 @@ class PolicyTables(Ruleset):
                 self.put(("lost", network), {})
 
     def _belongs(self, element: Element, network: NetworkId) -> bool:
-        """Return whether a set element found at start-up belongs to this network, whose policy is lost."""
+        """Return whether an nftables set element found at start-up is part of ``network``'s lost policy."""
         if port := port_of(element):
             return port in self.lost[network]
         if element.set == "macs" or element.set.startswith(("resolvers", "checkers")):
@@ -187,7 +194,7 @@ class PolicyTables(Ruleset):
         return found
 
     def _put_port(self, id_: EndpointId) -> None:
-        """Bring the elements of a local endpoint's port in line with its records and the isolations."""
+        """Isolate a local endpoint's bridge port, or end its isolation, as the current records require."""
         endpoint = self._endpoint(id_)
         attachment = self._coming[id_][1] if id_ in self._coming else self._attachments.get(id_)
         before, port = self.ports.pop(id_, None), None
@@ -208,7 +215,10 @@ class PolicyTables(Ruleset):
             self._stale_networks.add(port.network)
 
     def _isolate(self, endpoint: Endpoint, name: str) -> Port | None:
-        """Set the elements that mark a port as isolated. Return None if it is open in both directions."""
+        """Update the nftables sets that say in which directions the endpoint's bridge port is isolated.
+
+        ``name`` is the bridge port's name. Returns a description of the port, or None if it is not isolated.
+        """
         policy = self._policies.of(endpoint.network)
         modes = {way: policy.mode(endpoint_peer(endpoint), each) for way, each in DIRECTIONS.items()}
         isolated = [way for way, mode in modes.items() if mode is not Mode.OPEN]
@@ -225,7 +235,7 @@ class PolicyTables(Ruleset):
         return Port(name, endpoint.network, frozenset(sides)) if isolated else None
 
     def _elements_of(self, network: NetworkId) -> NetworkElements:
-        """Return a network's set elements, building them from its endpoints and services on first use."""
+        """Return the object that computes a network's nftables set elements, creating it on first use."""
         if network not in self._elements:
             policy = self._policies.of(network)
             self._elements[network] = NetworkElements(self, self._numbers, network, policy)
@@ -249,7 +259,7 @@ class PolicyTables(Ruleset):
 
 
 class Denied(NamedTuple):
-    """The denied packets of the last hour for one endpoint, direction, remote address, protocol and port."""
+    """A flow of a local endpoint that the policy denied within the last hour, with its packet count."""
 
     endpoint_id: EndpointId  # the isolated local endpoint
     direction: str  # INGRESS or EGRESS
@@ -266,14 +276,17 @@ _OUTCOME_OF = {number: (DIRECTIONS[way], audit) for (way, audit), number in OUTC
 
 
 def port_of(element: Element) -> str:
-    """Return the name of the bridge port that an element is about, or "" if it is about none."""
+    """Return the bridge port's name in the key of an nftables set element, or "" if the key has none."""
     if SETS[element.set].key[0] != "ifname":
         return ""
     return key_fields(element, SETS)[0].rstrip(b"\0").decode(errors="replace")
 
 
 def parse_denied(found: Mapping[Element, Usage], ports: Mapping[str, EndpointId]) -> Iterator[Denied]:
-    """Describe the elements of DENIED_SETS that belong to ``ports``, which maps port names to endpoints."""
+    """Decode the nftables set elements in which the kernel has recorded denied flows.
+
+    ``ports`` maps the names of bridge ports to their endpoints. Flows of other bridge ports are skipped.
+    """
     for element, usage in found.items():
         if (id_ := ports.get(port_of(element))) is not None and usage.packets:
             _, outcome, ip, (number,), *port = key_fields(element, SETS)

@@ -1,4 +1,4 @@
-"""The backends' side of services: health checks, draining, DNS names, declarations and monitoring."""
+"""Connects to the daemon: services' health checks, draining, DNS names, container labels and monitoring."""
 
 from functools import partial
 

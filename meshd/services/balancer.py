@@ -36,9 +36,12 @@ class Balancer:
         self.published = rules.published()
         self.rulesets = (self.rules, self.published)
         self.publishers: dict[HostPort, set[ServiceId]] = {}
-        """The services that publish each port. There are several only if hosts acted concurrently."""
+        """The services that publish each host port. A port has several only if hosts claimed it at once."""
         self.closed: set[HostPort] = set()
-        """Published ports not forwarded because they may be taken. Call ``refresh_port`` after a change."""
+        """Published ports that are not forwarded, because something else on this host may be using them.
+
+        After changing this set, call ``refresh_port`` for each affected port.
+        """
         self.stale_flows = flows.StaleFlows()
         self.gone: set[bytes] = set()
         """The addresses of detached remote backends, whose conntrack entries have yet to be deleted."""
@@ -47,14 +50,14 @@ class Balancer:
         self._routed: dict[ServiceId, dict[EndpointId, Endpoint]] = {}
         self._routed_for: dict[EndpointId, set[ServiceId]] = {}
         self._udp: dict[ServiceId | HostPort, flows.Targets] = {}
-        # The local backends of published services, whose replies return through the host that the client
-        # called.
+        # The local backends of services that have a published port. Their replies must return through the
+        # host that the client connected to.
         self._returning: set[tuple[ServiceId, EndpointId]] = set()
         self._hosts: Collection[HostId] = ()
         self._entry_hosts: Set[HostId] = frozenset()  # the hosts that may forward clients to local backends
 
     def refresh(self, id_: ServiceId) -> None:
-        """Recompute the elements of a service that has changed, or whose backends have."""
+        """Recompute a service's nftables set elements, after a change to the service or its backends."""
         before, service = self._served.services.get(id_), self._table.get(id_)
         if before is not service:
             self._replace(id_, before, service)
@@ -75,7 +78,7 @@ class Balancer:
         )
 
     def refresh_port(self, port: HostPort) -> None:
-        """Recompute the elements of a published port."""
+        """Recompute the nftables set elements that forward a published host port to a service's backends."""
         id_, key = self.owner(port), (PROTOCOLS[port[1]], port[0])
         service = None if id_ is None else self._table.get(id_)
         if service is None:
@@ -92,7 +95,10 @@ class Balancer:
         self._note_udp(port, flows.targets(service, [mapped], backends, host=True))
 
     def endpoint_changed(self, id_: EndpointId, before: Endpoint | None) -> None:
-        """Handle an added, changed or removed endpoint. The caller must also ``refresh`` its services."""
+        """Handle an added, changed or removed endpoint.
+
+        The caller must also call ``refresh`` for each service that has, or had, the endpoint as a backend.
+        """
         after = self._endpoints.get(id_)
         if (before is not None and before.host == self._me) or (after is not None and after.host == self._me):
             self._put_local(id_, after)
@@ -179,7 +185,10 @@ class Balancer:
 
     @contextmanager
     def _attaching(self, id_: EndpointId, endpoint: Endpoint, _: Attachment) -> Iterator[None]:
-        """Program a new endpoint before its veth exists, so that its first packet can reach a service."""
+        """Add a new endpoint to the nftables sets before its veth exists.
+
+        That way even the container's first packet can reach a service.
+        """
         self._put_local(id_, endpoint)
         try:
             yield
@@ -201,7 +210,7 @@ def _place(endpoint: Endpoint | None) -> tuple[object, ...]:
 
 
 def _to_backends(service: Service, port: HostPort) -> PortMap | None:
-    """Map a published port to the backends' port."""
+    """Return the mapping from a published host port to the backends' port, or None if there is none."""
     own = {(each.port, each.protocol): each.target for each in port_maps(service.ports)}
     for each in port_maps(service.published):
         if (each.port, each.protocol) == port and (each.target, each.protocol) in own:

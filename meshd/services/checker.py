@@ -22,17 +22,21 @@ from meshd.services.trust import state_is_current
 log = structlog.get_logger("meshd.services")
 
 PERIOD_S = 1.0
-RETRY_S = 0.25  # delay from the start of a failed check to its retry
-OVERLAP_S = 0.4  # if a usually quick check is unanswered for this long, a second one starts in parallel
+RETRY_S = 0.25  # time from the start of a failed health check to its retry
+# If a backend that usually answers quickly leaves a health check unanswered for this long, a second check
+# starts in parallel.
+OVERLAP_S = 0.4
 FAILURES_TO_FAIL = 2  # this many failures in a row make a backend unhealthy; one success makes it healthy
-CHECKS_PER_S = 200  # per host, to bound CPU time and conntrack entries; above it, checks run less often
+# Limit on the health checks that one host runs per second, which bounds CPU time and conntrack entries. If
+# there are more checks, each runs less often.
+CHECKS_PER_S = 200
 
 Checks = Mapping[str, Check]
-"""An endpoint's checks by service name."""
+"""An endpoint's health checks, by the name of the service that requires each."""
 
 
 class Checker:
-    """Runs the health checks of this host. ``checks_of`` returns those that a local endpoint needs."""
+    """Runs the health checks of local backends. ``checks_of`` returns the checks that an endpoint needs."""
 
     def __init__(self, cluster: Cluster, checks_of: Callable[[EndpointId], Checks]) -> None:
         self._cluster = cluster
@@ -42,7 +46,7 @@ class Checker:
         self._running: dict[EndpointId, tuple[Checks, trio.CancelScope]] = {}
         self._count = 0  # the number of distinct checks that are running
         self.failures: dict[tuple[EndpointId, Check], str] = {}
-        """Why each failing check failed the last time."""
+        """The latest error message of each failing health check, by (endpoint, check)."""
 
     def review(self, endpoint: EndpointId) -> None:
         """Note that an endpoint, or the services that select it, may have changed."""
@@ -116,10 +120,11 @@ class Checker:
             self.failures.pop((id_, check), None)
 
     async def _attempt(self, id_: EndpointId, check: Check, *, overlap: bool) -> list[str]:
-        """Run a check, and with ``overlap`` a second one if the first is slow. Return the results of both.
+        """Run a health check, and return the result of each run: "" if it passed, or else the reason.
 
-        The overlap finds a hung backend sooner than two timeouts in a row, and each check keeps its full
-        timeout. It is not for backends that are always slow, because it would double their load.
+        With ``overlap``, a second run starts in parallel if the first is slow. That finds a hung backend
+        sooner than two timeouts in a row, and each run keeps its full timeout. Callers do not set ``overlap``
+        for a backend that is always slow, because it would double the backend's load.
         """
         results: list[str | None] = []
 
@@ -168,7 +173,8 @@ class Checker:
     async def _write(self, id_: EndpointId, change: Callable[[Endpoint], Endpoint]) -> bool:
         """Change the endpoint's record. Return False if that failed and should be retried."""
         if not state_is_current(self._cluster):
-            # This host's records may come from a backup. An update could then revive a deleted endpoint.
+            # This host's records may be outdated, for example after a restore from a backup. Writing an
+            # update could then bring a deleted endpoint back.
             return False
         try:
             await amend.update(self._cluster, id_, change)

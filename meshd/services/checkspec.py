@@ -12,7 +12,7 @@ _FORM = re.compile(r"(tcp|http)(?::([0-9]{1,5}))?(?::(/[!-~]*))?")
 class Check(NamedTuple):
     """A health check."""
 
-    port: int  # the backend's port; 0 means the target of the service's first TCP port
+    port: int  # the backend's TCP port; 0 means the port that the service's first TCP port forwards to
     path: str  # the path of an HTTP GET; "" if the check only opens a TCP connection
 
     def __str__(self) -> str:

@@ -35,22 +35,24 @@ class DataPlane:
         self._changed = trio.Event()
         self._chores = trio.Event()
         self._tidying = trio.Lock()
-        self._free: set[HostPort] = set()  # published ports that no program used when forwarding began
+        # The published ports that were free on this host when meshd began to forward them.
+        self._free: set[HostPort] = set()
         self._ports_due = False
         self._alarmed: set[HostPort] = set()
-        self._ruled: set[str] = set()  # internal networks' bridges that have routing rules
-        self._rules_due = True  # the kernel's routing rules may differ from ``_ruled``
+        # The bridges of internal networks for which routing rules are installed.
+        self._ruled: set[str] = set()
+        self._rules_due = True  # whether to write the routing rules for internal networks' services again
         table.listeners.append(self._note)
 
     def _note(self, id_: ServiceId) -> None:
         if self._running:  # defer, so that a burst of endpoint records recomputes each service only once
             self._dirty[id_] = None
             self._changed.set()
-        else:  # at start-up, compute at once, or the reconciler would delete the service's set elements
+        else:  # at start-up, don't defer: the reconciler would delete the service's nftables set elements
             self._refresh(id_)
 
     def follow_hosts(self) -> None:
-        """Tell the balancer which hosts are in the cluster now."""
+        """Give the load balancer the current list of hosts, any of which may forward clients here."""
         self.balancer.set_hosts(self._cluster.hosts)
 
     def _refresh(self, id_: ServiceId) -> None:
@@ -111,7 +113,7 @@ class DataPlane:
         return [f"this host's kernel refused a change, which is retried: {error.what}" for error in errors]
 
     async def withdraw(self) -> None:
-        """Remove all services from this host's kernel, including the devices that published ones needed."""
+        """Remove all services from this host's kernel, including the devices created for published ports."""
         self._table.close()
         for warning in await self.settled():
             log.warning(warning)
@@ -143,8 +145,8 @@ class DataPlane:
     async def _check_ports(self) -> None:
         """Start forwarding the published ports that are free on this host, and raise alarms for the others.
 
-        A service keeps its port if a program binds that port later. Otherwise any local user could disable
-        it.
+        If a program binds a port after meshd has begun to forward it, the service keeps the port. Otherwise
+        any local user could disable the service.
         """
         balancer, services = self.balancer, self._cluster.served.services
         asked: dict[tuple[int, ...], list[HostPort]] = {}
@@ -192,7 +194,7 @@ class DataPlane:
         self._alarmed = {*alarms}
 
     async def _sweep(self) -> None:
-        """Delete the conntrack entries that lead to former backends, once the rules no longer choose them."""
+        """Wait until nftables no longer chooses former backends, then delete their conntrack entries."""
         balancer, kernel, reconciler = self.balancer, self._cluster.kernel, self._cluster.reconciler
         if not (balancer.stale_flows or balancer.gone):
             return

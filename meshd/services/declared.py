@@ -29,11 +29,14 @@ class Declaration(NamedTuple):
 
     name: str
     settings: Settings
-    network: str  # "" for every meshd network of the container
+    network: str  # the network to create the service on; "" for every meshd network of the container
 
 
 def parse(text: str, default_name: str) -> Declaration:
-    """Parse a service label. ``default_name`` applies if it names no service. Raises BadRequest."""
+    """Parse a container's service label. Raises BadRequest.
+
+    If the label gives no service name, ``default_name`` is used.
+    """
     words, name = text.split(), default_name
     if words and not _PORT.fullmatch(words[0]) and "=" not in words[0] and words[0] != "affinity":
         name = words.pop(0)
@@ -55,7 +58,7 @@ def parse(text: str, default_name: str) -> Declaration:
 
 
 class Declared:
-    """The declarations of this host's containers that have not taken effect yet."""
+    """Creates the services that local containers declare in a label, and retries those that failed."""
 
     def __init__(self, cluster: Cluster, table: ServiceTable) -> None:
         self._cluster, self._table = cluster, table
@@ -67,9 +70,10 @@ class Declared:
         self._cluster.background(self.apply)
 
     async def apply(self) -> None:
-        """Create the missing services, and report the first declaration that cannot take effect.
+        """Create the services that containers' labels declare, and raise an alarm for the first failure.
 
-        Does nothing until this host is in sync, because a peer may already have the service.
+        Does nothing until this host has caught up with the cluster's records, because another host may
+        already have created the service.
         """
         cluster = self._cluster
         if self._open and not state_is_current(cluster):

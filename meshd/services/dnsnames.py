@@ -18,7 +18,7 @@ class DnsNames:
             self._changed(id_)
 
     def addresses(self, network: NetworkId, name: str) -> Sequence[bytes]:
-        """Return a service's own addresses, or nothing if the network has no such service."""
+        """Return a service's virtual IP addresses, or nothing if the network has no such service."""
         service = self._table.named(network, name) if name.isascii() else None
         return () if service is None else service.ips
 

@@ -1,4 +1,4 @@
-"""Drains an endpoint from any host, and counts the connections that it still has.
+"""Drains an endpoint, whichever host it is on, and counts the connections that the endpoint still has.
 
 Only an endpoint's own host writes its record, so other hosts send that host a query. Connections are counted
 on the callers' hosts, because only their conntrack tables see them.
@@ -23,7 +23,7 @@ from meshd.services.table import ServiceTable
 from meshd.state import capabilities
 from meshd.state.readiness import Health
 
-DRAIN, CONNECTIONS = "drain", "connections"  # the names of the queries
+DRAIN, CONNECTIONS = "drain", "connections"  # the names of the two queries that hosts send each other
 ASKED_AT_ONCE = 16  # hosts queried concurrently
 COUNTED_WITHIN_S = 3.0  # deadline for all hosts to report their connection counts
 
@@ -53,7 +53,9 @@ class Connections(msgspec.Struct, frozen=True):
 
 class _Question(msgspec.Struct, frozen=True):
     endpoint: bytes
-    draining: bool  # DRAIN: the new state. CONNECTIONS: if set, the answering host must know of the drain
+    # In a drain query: True to drain the endpoint, False to undrain it. In a query for the connection count:
+    # True if the host must refuse to answer until it knows that the endpoint is draining.
+    draining: bool
 
 
 async def set_draining(cluster: Cluster, id_: EndpointId, *, draining: bool) -> Drained:
@@ -83,16 +85,17 @@ async def _set_here(cluster: Cluster, id_: EndpointId, draining: bool) -> Draine
 
 
 def _changed(draining: bool, endpoint: Endpoint) -> Endpoint:
-    """Return the endpoint with ``draining`` set. Undraining also clears the health state STOPPING.
+    """Return a copy of the endpoint with the given ``draining`` flag.
 
-    That recovers a container that was sent a stop signal but kept running.
+    Undraining also clears the health state STOPPING. That returns a container to service if it was sent a
+    stop signal but kept running.
     """
     survived = not draining and endpoint.health == Health.STOPPING
     return msgspec.structs.replace(endpoint, draining=draining, health="" if survived else endpoint.health)
 
 
 async def connections(cluster: Cluster, id_: EndpointId) -> Connections:
-    """Count an endpoint's connections on all live hosts that can have some. Raises NotFound."""
+    """Count an endpoint's connections, by asking each live host that may forward some. Raises NotFound."""
     endpoint, table, hosts = _endpoint(cluster, id_), cluster.part(ServiceTable), {*cluster.alive()}
     published = any(table[each].published for each in table.selecting(id_))
     # Ask only the hosts on the endpoint's network, unless it is a backend of a cluster-wide service with a

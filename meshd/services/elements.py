@@ -1,4 +1,4 @@
-"""Computes the set elements of services, backends and hosts. rules.py declares the sets. No I/O."""
+"""Computes the nftables set elements for services, backends and hosts. rules.py declares the sets. No I/O."""
 
 import hashlib
 import struct
@@ -14,7 +14,10 @@ from meshd.services.spec import PROTOCOLS, PortMap, port_maps
 from meshd.services.table import Backend
 
 ZONES = range(0x1000, 0x4000)
-"""The conntrack zones for other hosts. Each is also a packet mark, so they avoid kube-proxy's bits."""
+"""The conntrack zones for connections that other hosts forward here, one zone per host.
+
+A zone's number is also used as a firewall mark, so the range avoids the mark bits of kube-proxy.
+"""
 
 _SCORES = struct.Struct(f"!{AFFINITY_SLOTS}I")
 
@@ -33,8 +36,8 @@ def slots(backends: Iterable[Backend], version: int, *, affinity: bool) -> tuple
     """Assign the active backends to slots (hash buckets). Return the slot count and each slot's address.
 
     With ``affinity``, each slot goes to the backend with the highest hash (rendezvous hashing). All hosts
-    choose the same one, and when a backend comes or goes, only its own clients move. If there are several
-    backends, the marker AFFINITY is then returned in place of the count.
+    choose the same backend, and when a backend is added or removed, only that backend's clients move. With
+    ``affinity`` and several backends, the constant AFFINITY is returned in place of the slot count.
     """
     active = {each.id: ip for each in backends if each.active and (ip := address_in(each.endpoint, version))}
     ips = list(active.values())
@@ -47,7 +50,7 @@ def slots(backends: Iterable[Backend], version: int, *, affinity: bool) -> tuple
 
 
 def of_service(rules: Ruleset, service: Service, network: Network, backends: Sequence[Backend]) -> Elements:
-    """Return the set elements that send connections for a service's addresses to its active backends."""
+    """Return the nftables set elements that balance connections to a service over its active backends."""
     bridge = names.bridge(service.network)
     found = {rules.key("watched", SERVICES_MAC): b""}
     if network.internal:
@@ -69,9 +72,10 @@ def of_service(rules: Ruleset, service: Service, network: Network, backends: Seq
 def of_host_port(
     rules: Ruleset, service: Service, port: PortMap, backends: Sequence[Backend], me: HostId
 ) -> Elements:
-    """Return the set elements of a published port. ``port`` maps the host's port to the backends' port.
+    """Return the nftables set elements that forward a published host port to a service's backends.
 
-    Local backends are preferred, except with affinity: then every host must give a client the same backend.
+    ``port`` maps the host port to the backends' port. Local backends are preferred, unless the service has
+    client affinity: then every host must give a client the same backend.
     """
     found: Elements = {}
     key = (PROTOCOLS[port.protocol], port.port)
@@ -96,7 +100,7 @@ def _balanced(
 
 
 def of_backend(rules: Ruleset, service: Service, endpoint: Endpoint, me: HostId) -> Elements:
-    """Return the set elements that make this host route a backend's packets instead of bridging them."""
+    """Return the nftables set elements that make this host route, not bridge, a backend's packets."""
     found = {rules.key("watched", endpoint.mac): b""}
     own = {family(ip): ip for ip in service.ips}
     for ip in endpoint.ips:
@@ -115,7 +119,7 @@ def of_backend(rules: Ruleset, service: Service, endpoint: Endpoint, me: HostId)
 
 
 def next_hops(published: Ruleset, service: Service, endpoint: Endpoint) -> Elements:
-    """Return the set elements that send a local backend's replies back to the host that the client called."""
+    """Return the nftables set elements that return a local backend's replies via the host that was called."""
     return {
         published.key(f"next_hops{family(ip)}", own): ip
         for ip in service.ips
@@ -124,7 +128,7 @@ def next_hops(published: Ruleset, service: Service, endpoint: Endpoint) -> Eleme
 
 
 def of_local(rules: Ruleset, network: NetworkId, endpoint: Endpoint) -> Elements:
-    """Return the elements of a local endpoint on a network that has services."""
+    """Return the nftables set elements that let a local endpoint exchange packets with services."""
     found: Elements = {}
     for ip in endpoint.ips:
         found[rules.key(f"locals{family(ip)}", endpoint.mac, ip)] = names.gateway_mac(network)
@@ -135,7 +139,7 @@ def of_local(rules: Ruleset, network: NetworkId, endpoint: Endpoint) -> Elements
 
 
 def zones(hosts: Iterable[HostId]) -> dict[HostId, int]:
-    """Give each host a conntrack zone. It is derived from the id, so a restart does not change it."""
+    """Give each host a conntrack zone. The zone is derived from the host's id, so it survives a restart."""
     owners: dict[int, HostId] = {}
     for host in sorted(hosts)[: len(ZONES)]:
         at = int.from_bytes(host[-4:], "big")
@@ -146,7 +150,10 @@ def zones(hosts: Iterable[HostId]) -> dict[HostId, int]:
 
 
 def of_entry_hosts(rules: Ruleset, published: Ruleset, hosts: Iterable[HostId]) -> tuple[Elements, Elements]:
-    """Return both rulesets' elements that send replies back to whichever host forwarded the request."""
+    """Return the nftables set elements that send each reply back to the host that forwarded the request.
+
+    The first result is for the ruleset ``rules``, and the second for the ruleset ``published``.
+    """
     in_rules: Elements = {}
     in_published: Elements = {}
     for host, zone in zones(hosts).items():

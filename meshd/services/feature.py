@@ -1,4 +1,4 @@
-"""Connects services to the daemon: their table, data plane, routes and periodic jobs."""
+"""Connects services to the daemon: their lookup table, data plane, API routes and periodic jobs."""
 
 import functools
 from typing import cast

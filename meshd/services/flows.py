@@ -21,7 +21,10 @@ Target = tuple[bytes, int]
 """A backend's address and port."""
 
 REFUSED: dict[int, Target] = {ip.version: (ip.packed, 0) for ip in map(ip_address, NAME_SERVERS)}
-"""The dead end (port 0) to which an internal network's flows go if a service has no active backend."""
+"""By IP version: an address and port (0) at which nothing can listen.
+
+On an internal network, flows are sent there if their service has no active backend.
+"""
 
 
 class Frontend(NamedTuple):
@@ -38,7 +41,11 @@ Targets = dict[Frontend, frozenset[Target]]
 def targets(
     service: Service, ports: Iterable[PortMap], backends: Sequence[Backend], *, host: bool
 ) -> Targets:
-    """Map each UDP port to the backends that keep their flows. With ``host``, ``ports`` are host ports."""
+    """Map each of a service's UDP ports to the backends whose existing flows may continue.
+
+    ``host`` is true if ``ports`` are published host ports, and false if they are ports of the service's
+    address.
+    """
     udp = [port for port in ports if port.protocol == "udp"]
     found: Targets = {}
     for ip in service.ips if udp else ():
@@ -55,14 +62,14 @@ class StaleFlows:
     """Collects changes to services' UDP ports, to find the conntrack entries that they have made stale."""
 
     def __init__(self) -> None:
-        self._allowed: Targets = {}  # for ports still served: the backends whose flows are kept
-        self._closed: Targets = {}  # for ports no longer served: their former backends
+        self._allowed: Targets = {}  # for each UDP port still in use: the backends whose flows are kept
+        self._closed: Targets = {}  # for each UDP port that was removed: its former backends
 
     def __bool__(self) -> bool:
         return bool(self._allowed or self._closed)
 
     def note(self, before: Mapping[Frontend, frozenset[Target]], after: Targets) -> None:
-        """Note a change of a service or a published port."""
+        """Note that the backends behind a service's UDP ports have changed from ``before`` to ``after``."""
         for frontend, allowed in after.items():
             self._closed.pop(frontend, None)
             if frontend not in before or frontend in self._allowed or before[frontend] - allowed:

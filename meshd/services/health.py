@@ -1,4 +1,4 @@
-"""Connects the health checker to the table of services, and lets other hosts ask why a check fails."""
+"""Finds the health checks that services require, and lets other hosts ask why a check fails."""
 
 import contextlib
 from collections.abc import Iterable
@@ -31,7 +31,10 @@ def checks_of(table: ServiceTable, endpoint: EndpointId) -> Checks:
 
 
 def _check_of(service: Service) -> Check | None:
-    """Return a service's check with its port, or None if it has none that this version can run."""
+    """Return a service's health check, with the default port filled in.
+
+    Returns None if the service has no check, or if this version of meshd cannot run the check.
+    """
     try:
         check = checkspec.parse(service.check)
     except BadRequest:
@@ -41,7 +44,7 @@ def _check_of(service: Service) -> Check | None:
 
 
 async def failures(cluster: Cluster, service: Service, backends: Iterable[Backend]) -> dict[EndpointId, str]:
-    """Ask the hosts of failing backends for the result of the last check. Silent hosts are skipped."""
+    """Ask each failing backend's host why the health check fails. Skip hosts that do not answer."""
     found: dict[EndpointId, str] = {}
 
     async def ask(backend: Backend) -> None:

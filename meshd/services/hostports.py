@@ -19,14 +19,14 @@ ASKED_AT_ONCE = 32
 NAMED_MAX = 5  # limit on the hosts named in one error or warning
 
 HostPort = tuple[int, str]
-"""A port of a host, and "tcp" or "udp"."""
+"""A port number on a host, and its protocol ("tcp" or "udp")."""
 
 
 class Question(msgspec.Struct, frozen=True):
     """Asks a host whether it can publish these ports."""
 
     ports: list[HostPort]
-    families: list[int]  # 4, 6 or both
+    families: list[int]  # the IP versions to publish in: 4, 6 or both
 
 
 class Taken(msgspec.Struct, frozen=True):
@@ -47,7 +47,10 @@ def families_of(network: Network) -> list[int]:
 
 
 async def taken_here(cluster: Cluster, question: Question) -> list[Taken]:
-    """Return the ports that a socket, an endpoint or meshd itself uses on this host. Raises KernelError."""
+    """Return those of the ports in ``question`` that are in use on this host. Raises KernelError.
+
+    A socket, an endpoint's published port, meshd itself or another cluster's daemon may use a port.
+    """
     in_kernel, families = cluster.reconciler.in_kernel_thread, set(question.families)
     holders = {
         (other.port, other.protocol): f"another cluster's daemon (table inet {other.table})"

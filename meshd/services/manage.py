@@ -22,7 +22,8 @@ from meshd.state.store import Change
 
 CAPABILITY = "services"
 LIST_THEM = "meshctl service ls lists the services"
-HIGHEST_TRIES = 1 << 16  # how many addresses are tried, from the top, for a bridge network's service
+# A service on a bridge network gets the highest free address. This limits how many addresses are tried.
+HIGHEST_TRIES = 1 << 16
 
 
 class Outcome(NamedTuple):
@@ -58,7 +59,7 @@ async def create(cluster: Cluster, request: ServiceRequest) -> Outcome:
 
 
 async def update(cluster: Cluster, name: str, changes: ServiceUpdate) -> Outcome:
-    """Change a service's settings. Raises as ``create`` does."""
+    """Change a service's settings. Raises BadRequest, NotFound, Conflict, Unavailable."""
     given = {key: value for key, value in msgspec.structs.asdict(changes).items() if value is not None}
     async with cluster.locks.services:
         id_ = find(cluster, name)
@@ -119,17 +120,17 @@ def index_address(cluster: Cluster, change: Change) -> None:
 
 
 async def release_address(cluster: Cluster, service: Service) -> None:
-    """Release the address of a service that has ended, unless another host has done so."""
+    """Release the address of a removed or replaced service, unless another host has done so."""
     grant = records.release(service)
     if cluster.store.get(grant.kind, grant.id) is None:
         await cluster.commit([grant])
 
 
 async def tidy_local(cluster: Cluster) -> None:
-    """Delete the services of removed bridge networks, and readdress services that clash with an endpoint.
+    """Delete the services of removed bridge networks, and resolve address clashes with endpoints.
 
-    Such a clash can follow a rollback: an earlier version of meshd does not know that a service holds the
-    address, and may assign it to an endpoint.
+    If an endpoint has a service's address, the service gets a new one. That can happen after a downgrade: an
+    earlier version of meshd does not know that a service holds the address, and may assign it to an endpoint.
     """
     async with cluster.locks.services:
         for item in list(cluster.store.live(Kind.LOCAL_SERVICE)):
@@ -222,10 +223,10 @@ def _lost(tables: Tables, item: Item) -> bool:
 
 
 def _highest_free(cluster: Cluster, layout: Layout, network: Item) -> int | None:
-    """Return a bridge network's highest free address index, for a new service.
+    """Return the index of a bridge network's highest free address, for a new service.
 
-    After a rollback, an earlier version of meshd considers the address free. But it assigns the highest
-    address last, so a clash is unlikely.
+    After a downgrade, an earlier version of meshd considers the service's address free. But that version
+    assigns the highest address last, so a clash is unlikely.
     """
     use, now = cluster.usage.of(network.id), cluster.now()
     for part in layout.spaces:

@@ -15,13 +15,13 @@ from meshd.state.store import Change
 
 NO_BACKENDS = AlarmKind("no-backends", check="services")
 
-BATCH_S = 0.2  # delay before a recount, so that one recount covers a burst of changes
+BATCH_S = 0.2  # delay before backends are recounted, so that one count covers a burst of changes
 COUNTED_AT_ONCE = 200  # services recounted before yielding to the event loop
 NAMED_MAX = 5  # limit on the services named in the alarm
 
 
 class Monitor:
-    """Keeps each service's number of backends by state."""
+    """Counts each service's backends by state, and reports changes as events and an alarm."""
 
     def __init__(self, cluster: Cluster, table: ServiceTable) -> None:
         self._cluster, self._table = cluster, table
@@ -71,7 +71,7 @@ class Monitor:
         self._cluster.alarms.report(NO_BACKENDS(summary, "see why", remedy=remedy), event=False)
 
     def backends(self) -> dict[tuple[str, str, str], int]:
-        """Return the number of backends by network, service and state. Only "ready" is listed when zero."""
+        """Return the backend counts by network, service and state. Zeros are omitted except for "ready"."""
         return {
             (*self._names(self._table[id_]), state): count
             for id_, counts in self._counts.items()

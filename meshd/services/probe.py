@@ -23,7 +23,7 @@ _STATUS_BYTES = len("HTTP/1.1 200 ")
 
 
 class Route(NamedTuple):
-    """How a check reaches an endpoint."""
+    """The addresses and the device with which a health check connects to an endpoint."""
 
     address: str  # the endpoint's address
     source: str  # the source address on this host
@@ -35,15 +35,15 @@ class NotRun(Exception):
 
 
 def route_to(network: Network, endpoint: Endpoint, own: Endpoint | None = None) -> Route:
-    """Return the route to an endpoint's first address, which is its IPv4 address if it has one.
+    """Choose how a health check reaches an endpoint. It uses the IPv4 address, if the endpoint has one.
 
     The source is the gateway's address, so that a container on several networks replies on this network. An
     internal network has no gateway, so there the source is the name server's address.
 
-    ``own`` is this host's own endpoint on the network (--host-access), if any. The host's route to the subnet
-    then uses that endpoint, and IPv6 cannot send through the bridge without a route. The reply still arrives
-    on the bridge, so such an IPv6 check is bound to no device. It is sent from the address of ``own``, so it
-    cannot start while that endpoint is missing.
+    ``own`` is this host's --host-access endpoint on the network, if any. The host's route to the subnet then
+    uses that endpoint's device, and IPv6 cannot send through the bridge without a route. The reply still
+    arrives on the bridge, so in this case an IPv6 check is not bound to a device. The check is sent from the
+    address of ``own``, so it cannot start while that endpoint is missing.
     """
     ip = ipaddress.ip_address(endpoint.ips[0])
     if own is not None and ip.version == 6:

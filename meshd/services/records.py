@@ -25,7 +25,10 @@ REMOVAL = 1 << 62  # the ``Version.counter`` of a tombstone
 
 
 def reservation(book: GrantBook, network: bytes, index: int, me: HostId) -> Item:
-    """Build the grant that reserves the address number ``index`` for a service. ``me`` must own it."""
+    """Build the grant that reserves the address number ``index`` for a service.
+
+    Raises ValueError unless the host ``me`` owns the address.
+    """
     owner, leaf = book.block_of(network, index) or (None, None)
     if leaf is None or owner != me:
         raise ValueError("only its owner can reserve an index")
@@ -38,7 +41,7 @@ def release(service: Service) -> Item:
 
 
 def created(service: Service, before: Item | None, random: int) -> Item:
-    """Build the first record of a service. ``before`` is the tombstone of an earlier one with that name."""
+    """Build a service's first record. ``before`` is the tombstone of any earlier service of that name."""
     generation = 0 if before is None else (before.version.incarnation >> TIE_BITS) + 1
     version = Version(generation << TIE_BITS | random % (1 << TIE_BITS), 0, service.creator)
     kind = Kind.SERVICE if service.grant else Kind.LOCAL_SERVICE
@@ -59,7 +62,11 @@ def removed(item: Item, me: HostId) -> Item:
 
 
 def ended(before: Item | None, after: Item | None) -> Service | None:
-    """Return the service whose address can be released now that ``after`` has replaced ``before``."""
+    """Return the service of the record ``before``, if its successor ``after`` frees the service's address.
+
+    That is the case if ``after`` is the service's tombstone, or a later creation of the service. Otherwise
+    return None.
+    """
     if before is None or after is None or before.dead or before.kind != Kind.SERVICE:
         return None
     superseded = after.version.incarnation > before.version.incarnation

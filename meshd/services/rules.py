@@ -38,9 +38,11 @@ from meshd.plan.rulesets import OnAttach, Ruleset
 from meshd.plan.served import SERVICES_MAC, entry_mac
 
 EXACT_MAX = 64  # a service with up to this many backends has one slot (hash bucket) for each
-WIDE_SLOTS = 1024  # the number of slots above EXACT_MAX backends, which share them round-robin
+WIDE_SLOTS = 1024  # the number of hash buckets if a service has more than EXACT_MAX backends
 AFFINITY_SLOTS = 256
-AFFINITY = 0xFFFE  # a marker in the map ``sizes``: hash only the client's address, over AFFINITY_SLOTS
+# Stands in place of a service's number of hash buckets if the service has client affinity. Only the client's
+# address is then hashed, into AFFINITY_SLOTS buckets.
+AFFINITY = 0xFFFE
 
 _VERSION = re.compile(r"(?<=[a-z])V\b")
 _FAMILIES = {"4": ("ip", "ipv4_addr"), "6": ("ip6", "ipv6_addr")}
@@ -168,32 +170,37 @@ def services(me: HostId, on_attach: OnAttach | None = None) -> Ruleset:
     """Create the ruleset that every host with services has."""
     mac, port = "ether_addr", ("inet_proto", "inet_service")
     sets = {
-        "watched": SetSpec("bridge", (mac,)),  # the MACs in ``targets``, ``entries`` and ``own``
+        # The MACs whose frames need special handling: those of services, backends, --host-access endpoints,
+        # and hosts that forward clients.
+        "watched": SetSpec("bridge", (mac,)),
         "entries": SetSpec("bridge", (mac,)),  # source MACs of hosts that forward clients to backends
-        "own": SetSpec("bridge", (mac,)),  # the host's own endpoints (--host-access)
+        "own": SetSpec("bridge", (mac,)),  # the MACs of this host's --host-access endpoints
         "gateways": SetSpec("bridge", ("ifname",), (mac,)),  # VXLAN device -> its network's gateway MAC
-        "marked": SetSpec("bridge", ("mark",), (mac,)),  # a reply's mark -> MAC of the host the client called
+        # Maps a reply's firewall mark to the MAC of the host that the client connected to.
+        "marked": SetSpec("bridge", ("mark",), (mac,)),
         "internal": SetSpec("inet", ("ifname",)),  # bridges of internal networks
     }
     for version, (_, ip) in _FAMILIES.items():
         backend = (ip, "inet_service")
         per_family = {
             "targets": SetSpec("bridge", (mac, ip)),  # the MAC and address of each service and backend
-            "locals": SetSpec("bridge", (mac, ip), (mac,)),  # local endpoint -> its gateway's MAC
+            "locals": SetSpec("bridge", (mac, ip), (mac,)),  # local endpoint's (MAC, IP) -> gateway's MAC
             "macs": SetSpec("bridge", (ip,), (mac,)),  # local endpoint's address -> its MAC
-            "remote": SetSpec("bridge", (ip,)),  # other hosts' backends of published services
+            "remote": SetSpec("bridge", (ip,)),  # addresses of published services' backends on other hosts
             "addresses": SetSpec("inet", (ip,)),  # the addresses of services
-            "reachable": SetSpec("inet", ("ifname", ip)),  # services, with their network's bridge
-            "from_host": SetSpec("inet", (ip,)),  # services that the host's own processes can call
+            "reachable": SetSpec("inet", ("ifname", ip)),  # (network's bridge, service's address) pairs
+            "from_host": SetSpec("inet", (ip,)),  # addresses of services that host processes may call
             "sizes": SetSpec("inet", (ip, *port), ("classid",)),
             "slots": SetSpec("inet", (ip, *port, "classid"), backend),
             "ports": SetSpec("inet", port),  # published ports
             "port_sizes": SetSpec("inet", port, ("classid",)),
             "port_slots": SetSpec("inet", (*port, "classid"), backend),
             "backends": SetSpec("inet", (ip,)),  # the addresses of published services' backends
-            # (source, destination) when a local backend calls its service and is chosen itself (hairpin).
+            # Each local backend's address, twice. This matches the (source, destination) of a hairpin
+            # connection, in which a backend calls its service and is itself chosen.
             "selves": SetSpec("inet", (ip, ip)),
-            # The source address for such a hairpin connection through a published port: the service's.
+            # If a backend reaches itself through a published port (hairpin), this maps the connection's
+            # (source, destination) to the service's address, which becomes the new source.
             "self_sources": SetSpec("inet", (ip, ip), (ip,)),
         }
         sets |= {name + version: spec for name, spec in per_family.items()}
@@ -205,7 +212,8 @@ def published() -> Ruleset:
     """Create the ruleset that returns a published service's replies to the host that the client called."""
     sets = {}
     for version, (family, ip) in _FAMILIES.items():
-        sets[f"zones{version}"] = SetSpec(family, ("ether_addr",), ("ct zone",))  # sending host's MAC -> zone
+        # Maps the source MAC of a host that forwards clients here to that host's conntrack zone.
+        sets[f"zones{version}"] = SetSpec(family, ("ether_addr",), ("ct zone",))
         sets[f"marks{version}"] = SetSpec(family, ("ct zone",), ("mark",))
         sets[f"next_hops{version}"] = SetSpec(family, (ip,), (ip,))  # backend's address -> service's address
     chains = {family: _render(_PUBLISHED, version) for version, (family, _) in _FAMILIES.items()}
@@ -227,7 +235,10 @@ def _inet() -> str:
 
 @functools.cache
 def _render(text: str, versions: str = "46") -> str:
-    """Expand each line with ``IPV`` or the suffix ``V`` once per IP version, and fill in the constants."""
+    """Turn a template into nftables rules, and fill in the constants.
+
+    A line with the placeholder ``IPV``, or a name that ends in ``V``, is repeated for each IP version.
+    """
     lines = []
     for line in text.splitlines():
         if "IPV" not in line and not _VERSION.search(line):

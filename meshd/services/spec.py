@@ -33,7 +33,8 @@ class ServiceRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     network: Annotated[str, msgspec.Meta(min_length=1, max_length=255)]
     name: Text
     ports: tuple[Text, ...]  # PORT[:BACKEND_PORT][/udp]
-    # KEY=VALUE labels; if empty, the service selects endpoints by their name or alias.
+    # The KEY=VALUE labels that backends must have. If there are none, the backends are the endpoints that
+    # have the service's name as their name or alias.
     selector: tuple[Text, ...] = ()
     published: tuple[Text, ...] = ()  # HOST_PORT[:PORT][/udp]
     check: Text = ""  # "tcp[:PORT]", "http[:PORT]:/PATH", or "" for none
@@ -51,7 +52,7 @@ class ServiceUpdate(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Settings(NamedTuple):
-    """The settings that an update can change, in the form that a record stores."""
+    """The settings of a service that an update can change, in the form that its record stores."""
 
     ports: tuple[str, ...]
     selector: tuple[str, ...]
@@ -129,7 +130,7 @@ def check_network(network: Network, settings: Settings) -> None:
 
 @functools.lru_cache(1024)
 def port_maps(texts: tuple[str, ...]) -> tuple[PortMap, ...]:
-    """Parse a record's ``ports`` or ``published``, skipping entries that only a newer version can read."""
+    """Parse the port mappings in a service's record, skipping any that only a newer meshd can read."""
     found = []
     for text in texts:
         with suppress(BadRequest):

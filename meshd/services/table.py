@@ -39,7 +39,7 @@ def service_id(network: NetworkId, name: str) -> ServiceId:
 
 
 def selects(service: Service, endpoint: Endpoint) -> bool:
-    """Return whether an endpoint is one of the service's backends. A host's own endpoint never is."""
+    """Return whether an endpoint is one of the service's backends. A --host-access endpoint never is."""
     if endpoint.network != service.network or endpoint.ifname == names.host(service.network):
         return False
     if service.selector:
@@ -50,8 +50,8 @@ def selects(service: Service, endpoint: Endpoint) -> bool:
 class ServiceTable(Mapping[ServiceId, Service]):
     """The services of all live networks, by id.
 
-    ``networks`` and ``endpoints`` are the host's live tables. Call the ``*_changed`` methods after each
-    change to them.
+    ``networks`` and ``endpoints`` are the daemon's lookup tables, not copies. Call the ``*_changed`` methods
+    after each change to them.
     """
 
     def __init__(self, networks: Mapping[NetworkId, Network], endpoints: EndpointIndex) -> None:
@@ -60,11 +60,12 @@ class ServiceTable(Mapping[ServiceId, Service]):
         # All service records, even those whose network is unknown here.
         self._records: dict[NetworkId, dict[ServiceId, Service]] = {}
         self._services: dict[ServiceId, Service] = {}
-        # Finds the services that may select an endpoint. Each is filed under one label of its selector (the
-        # one with the fewest services), or under its name if it has no selector.
+        # Finds the services that may select an endpoint. Each service is filed under one label of its
+        # selector (the label with the fewest services), or under its name if it has no selector.
         self._by_term: _Index = {}
         self._term: dict[ServiceId, str] = {}
-        self._endpoints_by_term: _Index = {}  # only for networks that have services
+        # Finds endpoints by label or name. It covers only the networks that have services.
+        self._endpoints_by_term: _Index = {}
         self._backends: dict[ServiceId, dict[EndpointId, Endpoint]] = {}
         self._on_host: dict[HostId, set[EndpointId]] = {}  # the backends on each host
         self._selected_by: dict[EndpointId, set[ServiceId]] = {}
@@ -96,9 +97,9 @@ class ServiceTable(Mapping[ServiceId, Service]):
     def backends(self, id_: ServiceId) -> list[Backend]:
         """Return a service's backends with their states, sorted by id.
 
-        Normally the ready backends get new connections (``active``). If there are none, those that await
-        their first health check get them. The last resort is backends on failed hosts, because their
-        containers may still be running.
+        ``active`` marks the backends that get new connections. Normally these are the ready backends. If none
+        is ready, they are the backends that await their first health check. The last resort is backends on
+        failed hosts, because their containers may still be running.
         """
         service = self._services[id_]
         found: list[tuple[int | None, Backend]] = []
@@ -129,7 +130,7 @@ class ServiceTable(Mapping[ServiceId, Service]):
             self._put(id_, service if network in self._networks else None)
 
     def endpoint_changed(self, id_: EndpointId, before: Endpoint | None, after: Endpoint | None) -> None:
-        """Follow an endpoint that was added, changed or removed."""
+        """Update the services' backends after an endpoint was added, changed or removed."""
         if not self._services:
             return
         affected = set(self.selecting(id_))

@@ -6,7 +6,8 @@ from meshd.runtime.cluster import Cluster
 def state_is_current(cluster: Cluster) -> bool:
     """Return whether this host has caught up with any records that it missed while it was down.
 
-    A host without peers skips the wait for ``Node.in_sync``, which would take it a minute after each start.
+    ``Node.in_sync`` compares records with other hosts, and in a cluster of one host it stays false for a
+    minute after each start. So such a host counts as current at once, unless its stored state is in doubt.
     """
     if cluster.node.in_sync(cluster.now()):
         return True

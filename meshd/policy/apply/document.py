@@ -15,7 +15,7 @@ from meshd.services import spec
 from meshd.state.networks.request import NetworkRequest
 
 FORMAT = 1
-# Network options that have their own key in the file, like their command-line flag.
+# Network options that are written as a separate TOML key, just as each has a separate command-line flag.
 SWITCHES = ("encrypted", "kubernetes")
 NETWORK_KEYS = (
     "driver", "subnets", "gateways", "ip_range", "exclude", "ipv6", "internal", "host_access", "broadcast",
@@ -50,7 +50,7 @@ class Section(NamedTuple):
     request: NetworkRequest
     services: dict[str, spec.Settings]
     isolate: list[Isolate]
-    rules: list[Rule]  # without a network id, which plan.py fills in
+    rules: list[Rule]  # the allow rules; plan.py fills in their network id later
     tests: list[Expectation]
 
 
@@ -59,7 +59,7 @@ class Document(NamedTuple):
 
     source: Source
     networks: dict[str, Section]
-    dns: set[tuple[str, bytes]]  # names and addresses
+    dns: set[tuple[str, bytes]]  # the static DNS records, as (name, packed address) pairs
     empty: bool  # the file has only comments and blank lines
 
 

@@ -31,7 +31,7 @@ from meshd.services.table import service_id
 
 
 async def execute(cluster: Cluster, plan: Plan) -> list[str]:
-    """Make the changes and return warnings. Raises MeshdError, after which some may have been made."""
+    """Make a plan's changes and return warnings. If it raises MeshdError, the plan may be half applied."""
     run = _Run(cluster, plan.targets)
     try:
         await run.all()
@@ -74,7 +74,7 @@ class _Run:
         await self._set_services(lambda target: target.services)
 
     async def _take(self, steps: Iterable[Step]) -> None:
-        """Commit one step of policy changes for each network, and wait until all hosts enforce them."""
+        """Commit one step of policy changes for each network, and wait until all hosts enforce the step."""
         editor = self._cluster.part(Editor)
         await self.rollout.commit([
             item
@@ -92,7 +92,7 @@ class _Run:
             await update_network(self._cluster, target.present.id.hex(), update)
 
     async def _set_services(self, wanted: Callable[[Target], Mapping[str, Settings]]) -> None:
-        """Give each network exactly these services, and wait until all hosts have them."""
+        """Give each network exactly the services that ``wanted`` returns, and wait for all hosts."""
         changed = []
         for target in self._targets:
             network, after = target.present.id, wanted(target)
@@ -122,7 +122,7 @@ class _Run:
 
 
 def _narrowed(services: Mapping[str, Settings], others: Mapping[str, Settings]) -> dict[str, Settings]:
-    """Return ``services`` with only those published ports that ``others`` have too."""
+    """Copy ``services``, keeping a published port only if the same service in ``others`` publishes it too."""
     return {
         name: settings._replace(
             published=tuple(

@@ -69,7 +69,7 @@ def _isolation(isolation: Isolation, policy: State) -> dict[str, object]:
     select = isolation.selector
     service = policy.services.get(select)
     if service is not None and service.backends != Selector(Form.NAME, select):
-        # Without the prefix, `apply` would also isolate the backends of the service with this name.
+        # Without the prefix "name:", `apply` would also isolate the backends of the service with this name.
         select = NAME_PREFIX + select
     return {"select": select, "egress": isolation.egress, "audit": isolation.audit}
 

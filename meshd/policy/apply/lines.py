@@ -5,7 +5,7 @@ import tomllib
 from collections import Counter
 
 Place = tuple[str | int, ...]
-"""The keys and array indices that lead to a value."""
+"""The path to a value in a TOML document, as a sequence of keys and array indices."""
 
 _TOKEN = re.compile(
     r'''\#[^\n]*|"""(?:\\.|[^\\])*?"{3,5}|'{3}.*?'{3,5}|"(?:\\.|[^"\\])*"|'[^']*'|[^\s\#"'\[\]{}=,]+|\S|\n''',
@@ -14,7 +14,10 @@ _TOKEN = re.compile(
 
 
 def line_of(text: str, place: Place) -> int:
-    """Return the line of a value, or of its nearest parent, or else 0. ``text`` must be valid TOML."""
+    """Return the line number of the value at ``place`` in ``text``, which must be valid TOML.
+
+    If the value is absent, return the line of the nearest enclosing table or array, or 0 if there is none.
+    """
     lines = _Scanner(text).lines
     return next((lines[place[:end]] for end in range(len(place), 0, -1) if place[:end] in lines), 0)
 
@@ -31,7 +34,7 @@ def key(text: str) -> str:
 
 
 def quoted(text: str) -> str:
-    """Return a TOML string."""
+    """Format ``text`` as a quoted TOML string."""
     escaped = (f"\\{c}" if c in '"\\' else c if c.isprintable() else f"\\U{ord(c):08X}" for c in text)
     return f'"{"".join(escaped)}"'
 
@@ -109,5 +112,6 @@ class _Scanner:
                 if not self._skip(",", "\n"):
                     self._pair(place)
         else:
-            while self._tokens[-1][0] not in (",", "]", "}", "\n"):  # a date and a time are two tokens
+            # A value can span tokens, as in "DATE TIME".
+            while self._tokens[-1][0] not in (",", "]", "}", "\n"):
                 self._tokens.pop()

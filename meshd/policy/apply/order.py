@@ -45,7 +45,10 @@ class Order(NamedTuple):
 
 
 def order(old: State, new: State) -> Order:
-    """Return the steps from ``old`` to ``new``: always three before the services change, and two after."""
+    """Return the steps that turn the policy ``old`` into ``new``.
+
+    There are always three steps before the network's services are changed, and two afterwards.
+    """
     names = old.services.keys() | new.services.keys()
     changing = {name for name in names if old.services.get(name) != new.services.get(name)}
     # The rules in force while services change. They allow the flows of both the old and the new policy.
@@ -65,7 +68,7 @@ def order(old: State, new: State) -> Order:
 
 
 def missing(wanted: Mapping[bytes, Entry], there: Mapping[bytes, Entry]) -> tuple[Entry, ...]:
-    """Return the entries of ``wanted`` that are not in ``there``."""
+    """Return the rules or isolations of ``wanted`` whose ids are not in ``there``."""
     return tuple(entry for id_, entry in wanted.items() if id_ not in there)
 
 

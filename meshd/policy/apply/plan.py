@@ -22,7 +22,8 @@ from meshd.state.networks.request import NetworkRequest, check_labels
 from meshd.state.networks.subnets import choose_gateways, parse_prefix
 
 FAILURES_SHOWN = 20
-SETTING_KEYS = {"selector": "select", "published": "publish"}  # Settings field -> key in the file
+# The TOML keys of the service settings that the file names differently.
+SETTING_KEYS = {"selector": "select", "published": "publish"}
 
 
 class Difference(msgspec.Struct, frozen=True):
@@ -30,7 +31,7 @@ class Difference(msgspec.Struct, frozen=True):
 
     action: Literal["add", "change", "remove"]
     kind: Literal["network", "service", "dns", "isolation", "rule"]
-    name: str  # of the network, the service (NETWORK/NAME) or the DNS record
+    name: str  # the name of the network, the service (NETWORK/NAME) or the DNS record
     detail: str = ""
 
 
@@ -55,7 +56,7 @@ class Target(NamedTuple):
     remove: bool = False
 
     def differences(self) -> Iterator[Difference]:
-        """List what changes."""
+        """List the differences between the network's present and desired states."""
         network, old, new = self.present.network, self.present.policy, self.policy
         name = network.name
         if self.create is not None:
@@ -117,13 +118,16 @@ def dns_differences(
 def dns_changes(
     wanted: set[tuple[str, bytes]], there: Mapping[str, Iterable[bytes]], *, prune: bool
 ) -> tuple[list[tuple[str, bytes]], list[tuple[str, bytes]]]:
-    """Return the records to add and to remove. A name in the file gets exactly the file's addresses."""
+    """Return the static DNS records to add and to remove, so that each name has the file's addresses.
+
+    Names that are not in the file (``wanted``) are removed only with ``prune``.
+    """
     names, present = {name for name, _ in wanted}, {(name, ip) for name in there for ip in there[name]}
     return sorted(wanted - present), sorted(each for each in present - wanted if prune or each[0] in names)
 
 
 def target_of(source: Source, section: Section, present: Present, *, new: bool, prune: bool) -> Target:
-    """Return what a network in the file is to become. Raises BadRequest, Conflict."""
+    """Return the desired state of a network that the file describes. Raises BadRequest, Conflict."""
     network, kept = present.network, State() if prune else present.policy
     with source.at(*section.place):
         updates = [] if new else _updates(network, section.request, prune=prune)
@@ -160,12 +164,15 @@ def target_of(source: Source, section: Section, present: Present, *, new: bool, 
 
 
 def _sorted(settings: spec.Settings) -> spec.Settings:
-    """Sort the published ports, for comparison. ``ports`` keeps its order: health checks use the first."""
+    """Return a service's settings with the published ports sorted, so that settings can be compared.
+
+    The service's other ports keep their order, because health checks use the first TCP port by default.
+    """
     return settings._replace(published=tuple(sorted(settings.published)))
 
 
 def _updates(network: Network, request: NetworkRequest, *, prune: bool) -> list[NetworkUpdate]:
-    """Return the updates that make a network match a request. Raises Conflict if it would need recreating."""
+    """Return the updates that make a network match ``request``. Raises Conflict if no update can do so."""
     if network.removing:
         raise Conflict(f"network {network.name} is being removed", "wait until its last endpoint is detached")
     there = {ipaddress.ip_network(subnet.cidr) for subnet in network.subnets}
@@ -173,12 +180,12 @@ def _updates(network: Network, request: NetworkRequest, *, prune: bool) -> list[
     added = [prefix for prefix in asked if prefix not in there]
     unlisted = {prefix.version for prefix in there.difference(asked)}
     if any(prefix.version in unlisted for prefix in added):
-        added = []  # the file replaces a subnet, which the comparison below refuses with Conflict
+        added = []  # the file replaces a subnet, which is not allowed: Conflict is raised below
     gateways = {text: parse_address(text, "gateway ") for text in request.gateways}
     of_added = [text for text, ip in gateways.items() if any(ip in prefix for prefix in added)]
     chosen = choose_gateways(added, of_added)
-    # ``differences`` compares only the subnets that a network was created with. So pass it a copy of the
-    # network in which all subnets, including the new ones, look like those.
+    # The function ``differences`` ignores subnets that were added after a network's creation. So pass it a
+    # copy of the network in which every subnet, including those to be added now, looks like an original one.
     subnets = [*network.subnets, *(Subnet(str(prefix), str(chosen[prefix])) for prefix in added)]
     initial = tuple(Subnet(subnet.cidr, subnet.gateway) for subnet in subnets)
     if differing := differences(
@@ -221,7 +228,7 @@ def check_published(document: Document, targets: Iterable[Target]) -> None:
 
 
 def run_tests(document: Document, targets: Mapping[str, Target], resolvers: Sequence[bytes]) -> int:
-    """Run the file's tests on the future policy, and return their number. Raises Conflict if any fails."""
+    """Run the file's tests on the future policy. Return how many ran, or raise Conflict if any fails."""
     failures, count = [], 0
     for name, section in document.networks.items():
         if not section.tests:

@@ -52,7 +52,7 @@ async def _apply_file(call: Call, body: ApplyRequest) -> Applied:
 
 async def _export_file(call: Call) -> Exported:
     """Write the networks, services, DNS records and policy as a file."""
-    async with call.cluster.part(Editor).lock:  # wait for a running apply, which has temporary rules
+    async with call.cluster.part(Editor).lock:  # a running `apply` has temporary rules: don't export them
         present, dns = [*survey.present(call.cluster)], dict(call.cluster.part(StaticNames))
     return Exported(await trio.to_thread.run_sync(export, present, dns))
 

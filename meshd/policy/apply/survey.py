@@ -43,7 +43,7 @@ class Plan(NamedTuple):
 
 
 def present(cluster: Cluster) -> Iterator[Present]:
-    """Yield a snapshot of each network, skipping any whose name resolves to another network."""
+    """Yield a snapshot of each network. If networks share a name, yield only the one that it resolves to."""
     for id_, network in cluster.networks.items():
         if cluster.networks.named(network.name) == id_:
             policy = cluster.part(Policies).of(id_)
@@ -98,7 +98,10 @@ def _unmentioned(tables: Tables, network: Present, *, prune: bool) -> Target:
 
 
 async def _future(cluster: Cluster, section: Section, claims: Claims) -> Present:
-    """Validate a network that is to be created. Add it to ``claims``, so that no other takes its subnets."""
+    """Validate and describe a network that is to be created.
+
+    The network is added to ``claims``, so that networks planned later cannot take its subnets.
+    """
     id_ = networks.fresh_id(cluster)
     claims[id_] = network = await networks.planned(cluster, section.request, id_, claims)
     return Present(id_, network)
@@ -117,7 +120,11 @@ def _claim_added(cluster: Cluster, target: Target, claims: Claims) -> None:
 
 
 async def _check_hosts(cluster: Cluster, document: Document, targets: dict[str, Target]) -> None:
-    """Check that the hosts support the changes, can enforce new isolations and have published ports free."""
+    """Raise an error unless the hosts can carry out the changes.
+
+    The hosts must support the changes and be able to enforce new isolations. Ports that are to be published
+    must be free on them.
+    """
     published = {port for target in targets.values() for port in _published(target.present.services)}
     with document.source.at():
         if sum(len(target.services) for target in targets.values()) > spec.SERVICES_MAX:

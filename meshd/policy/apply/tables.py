@@ -47,7 +47,7 @@ def read(name: str, content: bytes) -> "Table":
 
 
 class Table:
-    """One table of a file."""
+    """One TOML table, with methods that read and validate its values."""
 
     def __init__(self, source: Source, place: Place, values: Any) -> None:
         self.source, self.place = source, place
@@ -56,11 +56,11 @@ class Table:
         self.values: dict[str, Any] = values
 
     def error(self, what: str, hint: str = "", *keys: str | int) -> BadRequest:
-        """Build an error about this table, or about the value at ``keys`` in it."""
+        """Build an error about this TOML table or, if ``keys`` are given, about the value at that path."""
         return BadRequest(f"{self.source.where((*self.place, *keys))}: {what}{UNCHANGED}", hint)
 
     def only(self, *known: str, required: tuple[str, ...] = ()) -> None:
-        """Raise BadRequest if a key is not ``known``, such as a typo, or if a ``required`` key is missing."""
+        """Raise BadRequest if this TOML table has a key that is not in ``known``, or lacks a required key."""
         for key in self.values:
             if key not in known:
                 near = difflib.get_close_matches(key[:64].lower(), known, n=1)
@@ -71,32 +71,32 @@ class Table:
                 raise self.error(f"the key {key} is missing")
 
     def flag(self, key: str) -> bool:
-        """Return a boolean, which is false by default."""
+        """Return the boolean under ``key``, or False if the key is absent."""
         value = self.values.get(key, False)
         if not isinstance(value, bool):
             raise self.error(f"expected true or false, but found {_shown(value)}", "", key)
         return value
 
     def number(self, key: str, highest: int) -> int | None:
-        """Return a positive whole number, or None."""
+        """Return the integer under ``key``, which must be 1 to ``highest``, or None if the key is absent."""
         value = self.values.get(key)
         if value is not None and (type(value) is not int or not 1 <= value <= highest):
             raise self.error(f"expected a number from 1 to {highest}, but found {_shown(value)}", "", key)
         return value
 
     def text(self, key: str, default: str = "") -> str:
-        """Return a string that is not empty, or ``default``."""
+        """Return the non-empty string under ``key``, or ``default`` if the key is absent."""
         return self._text(self.values[key], key) if key in self.values else default
 
     def texts(self, key: str) -> tuple[str, ...]:
-        """Return a list of strings. A single value needs no brackets."""
+        """Return the list of strings under ``key``. A single string counts as a list of one."""
         value = self.values.get(key, [])
         if not isinstance(value, list):
             return (self._text(value, key),)
         return tuple(self._text(each, key, index) for index, each in enumerate(value))
 
     def _text(self, value: object, *keys: str | int) -> str:
-        if type(value) is int:  # a port needs no quotes
+        if type(value) is int:  # accept a bare number, so that a port number needs no quotes
             return str(value)
         if not isinstance(value, str) or not value:
             raise self.error(f"expected text in quotes, but found {_shown(value)}", "", *keys)
@@ -105,7 +105,7 @@ class Table:
         return value
 
     def pairs(self, key: str) -> dict[str, str]:
-        """Return a table of arbitrary strings, such as labels."""
+        """Return the TOML table under ``key`` as a dict of strings with arbitrary keys, such as labels."""
         table = self.table(key)
         for name, value in table.values.items():
             if not isinstance(value, str):
@@ -114,11 +114,11 @@ class Table:
         return table.values
 
     def table(self, key: str) -> "Table":
-        """Return a table, which is empty by default."""
+        """Return the nested TOML table under ``key``, or an empty table if the key is absent."""
         return Table(self.source, (*self.place, key), self.values.get(key, {}))
 
     def tables(self, key: str) -> list["Table"]:
-        """Return the tables under ``key``. A single table counts as a list of one."""
+        """Return the array of TOML tables under ``key``. A single table counts as an array of one."""
         value = self.values.get(key, [])
         if not isinstance(value, list):
             return [self.table(key)]
