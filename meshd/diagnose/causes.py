@@ -24,7 +24,7 @@ PLAIN_QDISCS = (*QUEUES, "noqueue", "noop", "")
 
 
 class Place(NamedTuple):
-    """A network namespace: that of ``host`` itself or, if ``inside`` names an endpoint, of its container."""
+    """A host's network namespace or, if ``inside`` names an endpoint, that of the endpoint's container."""
 
     host: str
     inside: str = ""
@@ -38,11 +38,11 @@ class Place(NamedTuple):
         return self.inside or self.host
 
     def fault(self, step: str, detail: str, *command: object, hint: str = "") -> Step:
-        """Return a failed step for this namespace. ``command`` is the argv of a command that fixes it."""
+        """Return a failed diagnosis step for this namespace. ``command`` is the argv that fixes the fault."""
         return self.fault_line(step, detail, shell.command(*command), hint)
 
     def fault_line(self, step: str, detail: str, command: str, hint: str = "") -> Step:
-        """Return a failed step for this namespace, with a shell command line that fixes it."""
+        """Return a failed diagnosis step for this namespace. ``command`` is a shell line that fixes it."""
         where = f"in {self.inside}'s network namespace on {self.host}" if self.inside else f"on {self.host}"
         remedy = where + (f", {hint}" if hint else "") + (f": {command}" if command else "")
         return Step(step, "wrong", detail, self.host, remedy, command, self.inside)
@@ -107,7 +107,7 @@ def dropped(place: Place, seen: Seen, what: str, traffic: Traffic) -> Iterator[S
 
 
 def banned(place: Place, seen: Seen, what: str, direction: Literal["from", "to"]) -> Iterator[Step]:
-    """Name a rule that drops packets for the other host's address alone. Opening one port would not do."""
+    """Report a firewall rule that drops all packets from or to the other host, whatever their port."""
     stage, field, index = ("arrives", "saddr", 0) if direction == "from" else ("sent", "daddr", 1)
     by_address = field in seen.dropped and not re.search(r"[sd]port |!=", seen.dropped)
     if by_address and stage in seen.headers and not ownrules.OWN_TABLE.search(seen.dropped):
@@ -120,8 +120,8 @@ def banned(place: Place, seen: Seen, what: str, direction: Literal["from", "to"]
 def changed(place: Place, seen: Seen, what: str, traffic: Traffic, *also: str) -> Iterator[Step]:
     """Report another program's firewall rule that rewrote or diverted the probes.
 
-    Rules that use `snat`, `masquerade` or `notrack` are common and mostly harmless. They are reported only if
-    ``also`` lists their statement.
+    Rules that use `snat`, `masquerade` or `notrack` are common and mostly harmless. Such a rule is reported
+    only if its keyword is passed in ``also``.
     """
     harmless = {"snat", "masquerade", "notrack"}.difference(also)
     if seen.changed and seen.change not in harmless:
@@ -131,7 +131,10 @@ def changed(place: Place, seen: Seen, what: str, traffic: Traffic, *also: str) -
 
 
 def rewritten(place: Place, seen: Seen, what: str, *, source: bool = False) -> Iterator[Step]:
-    """Report NAT that no nftables rule explains. With ``source``, a changed source address counts too."""
+    """Report probes whose destination was rewritten, although no nftables rule was seen to do so.
+
+    With ``source``, a rewritten source address is reported too.
+    """
     for start, end in (("sent", "leaves"), ("arrives", "taken"), ("arrives", "routed")):
         before, after = seen.headers.get(start), seen.headers.get(end)
         if seen.changed or before is None or after is None:
@@ -168,8 +171,8 @@ def legacy(place: Place, survey: Survey, what: str, traffic: Traffic, *skipped: 
 
 
 def _accept(rule: Rule | None, traffic: Traffic) -> str:
-    """Return a command that inserts an accept rule for ``traffic`` first in ``rule``'s chain, or ""."""
-    # firewalld may lock its table against other programs.
+    """Return a command that accepts ``traffic`` at the start of ``rule``'s chain, or "" if there is none."""
+    # Suggest no command for firewalld's nftables table, because firewalld may lock it against other programs.
     if rule is None or not traffic.nft or rule.table == "firewalld":
         return ""
     program = rule.family if rule.family.endswith("-legacy") else ""
@@ -299,7 +302,7 @@ def misrouted(place: Place, route: Route | None) -> Iterator[Step]:
 def overlapping_subnet(
     place: Place, route: Route, device: Device, subnet: str, network: str, *, also_equal: bool = False
 ) -> Iterator[Step]:
-    """Report that another interface's subnet captures packets for the ``subnet`` of ``device``."""
+    """Report that packets for ``subnet`` bypass ``device``, because another interface's subnet overlaps."""
     captured = route.kind == "unicast" and route.device == route.subnet_device != device.name
     # Equal subnets are normal in a container that has two interfaces on the same network.
     if captured and (also_equal or route.subnet != subnet):
@@ -329,7 +332,7 @@ def way(route: Route) -> str:
 
 
 def wrong_neighbour(place: Place, route: Route, name: str, mac: str) -> Iterator[Step]:
-    """Report a neighbour entry for the next hop, ``name``, that does not have the expected ``mac``."""
+    """Report a next hop whose neighbour entry differs from ``mac``. ``name`` names the next hop."""
     if mac and route.neighbour_mac not in ("", mac):
         hop = route.gateway or route.destination
         detail = (
@@ -367,7 +370,7 @@ def link_down(place: Place, device: Device | None, role: str) -> Iterator[Step]:
 
 
 def bridge_port(place: Place, port: Device | None, bridge: Device | None, role: str) -> Iterator[Step]:
-    """Report a port of ``bridge`` that does not forward."""
+    """Report a bridge port that is down or not in the forwarding state."""
     if port is None or bridge is None:
         return
     if not port.up:
@@ -410,7 +413,7 @@ def ignores_pings(place: Place, survey: Survey, address: str) -> Iterator[Step]:
 
 
 def suspects(devices: Iterable[tuple[object, Device | None]]) -> list[str]:
-    """List the programs and queues that can drop, divert or delay packets without leaving any evidence."""
+    """List the XDP programs, tc filters and unusual qdiscs on the devices, which can lose packets unseen."""
     found = []
     for owner, device in devices:
         if device is not None:
@@ -428,7 +431,8 @@ def traffic_control(
 ) -> Iterator[Step]:
     """Report a tc qdisc or filter that dropped packets while the probes were sent.
 
-    Ordinary qdiscs such as fq_codel are reported only with ``partial``, which means that some probes passed.
+    Set ``partial`` if only some of the probes were lost. Only then are ordinary qdiscs such as fq_codel
+    reported too.
     """
     for device in filter(None, devices):
         for qdisc in (each for each in device.dropping if partial or each.kind not in QUEUES):

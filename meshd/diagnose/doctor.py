@@ -29,7 +29,8 @@ NAMED_MAX = 5
 CLOCKS_ASKED = 8
 # Warn if another host's clock differs by this much. That is harmless, but makes events hard to put in order.
 CLOCK_OFF_S = 2.0
-# Warn if this host's digest has matched no peer's for this long. Digests are compared every second or two.
+# Warn if the digest of this host's records has matched no other host's for this long. Hosts compare digests
+# every second or two.
 AGREED_S = 60.0
 ROOM_MIN_BYTES = 64 * 1024 * 1024
 LAG_S = 1.0
@@ -41,7 +42,7 @@ WATCHED = (
     "other programs", "neighbour tables", "checksums", "names", "settings", "Docker", "endpoints",
     "conntrack",
 )  # fmt: skip
-"""The checks that doctor shows as ok if no alarm belongs to them. Alarms can belong to other checks too."""
+"""The checks that doctor lists as ok unless they have an alarm. Other checks appear only with an alarm."""
 
 
 def watched(cluster: Cluster) -> Iterator[Finding]:
@@ -66,7 +67,7 @@ def hosts(cluster: Cluster) -> Finding:
 
 
 def agreement(cluster: Cluster) -> Finding:
-    """Check that this host's digest recently matched another host's."""
+    """Check that this host's records recently matched another host's."""
     since = cluster.now() - cluster.node.agreed_at
     if len(cluster.alive()) == 1:
         return Finding("agreement", OK, "no other live host to compare with")
@@ -169,7 +170,10 @@ async def clocks(cluster: Cluster) -> Finding:
 
 
 async def _unnoticed(cluster: Cluster) -> Finding | None:
-    """Look now for missing kernel objects, because the daemon is slow to notice iptables-legacy changes."""
+    """Report a missing kernel object that the daemon has not noticed yet.
+
+    The daemon is slow to notice changes to iptables-legacy, so this compares the kernel's state afresh.
+    """
     with suppress(KernelError), trio.move_on_after(COMPARE_S):
         if not any(cluster.reconciler.counts().values()):
             for each in (await cluster.reconciler.diff())["missing"][:1]:

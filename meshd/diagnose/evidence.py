@@ -35,8 +35,9 @@ from meshd.state.networks.encrypted import is_encrypted
 log = structlog.get_logger("meshd.trace")
 
 WATCHED_S = 20.0  # packet tracing stops after this long, even if the requesting host never ends it
-# The daemon sends enough probes to show partial loss; the source container also sends its own.
-PROBES, PROBE_EVERY_S = 32, 0.033  # the series lasts over 1 s, so that it includes an ARP retry
+# The number of probes that the daemon sends, and their interval. There are enough to reveal partial loss, and
+# they span more than 1 s, so that the kernel retries ARP meanwhile.
+PROBES, PROBE_EVERY_S = 32, 0.033
 TRANSLATED_MAX = 16
 MEASURED_TRIES = 140
 # How often to check whether the path MTU test is done. It takes one round trip, or seconds on a low-MTU path.
@@ -52,18 +53,19 @@ class Question(msgspec.Struct, frozen=True):
     """Describes the path that a host is asked to examine."""
 
     ends: tuple[End, End]  # the source and the target
-    network: HexId  # "" if the hosts share no network
+    network: HexId  # the network's id; "" if the hosts share no network
     watch: WatchName = ""  # a random id for this run of packet tracing; "" if packets are not traced
     port: int = 0  # TCP or UDP port, or 0 for any
     internal: bool = False  # the network has no gateway, so the target's host cannot probe the target
     marks: dict[
         str, Annotated[int, msgspec.Meta(ge=0, lt=2**32)]
-    ] = {}  # the fwmark to use in each route look-up, by the route's key in Survey.routes
+    ] = {}  # the fwmark for each route look-up, by kind of traffic (the keys of Survey.routes)
     udp: bool = False
     translated: Annotated[
         tuple[tuple[str, int], ...], msgspec.Meta(max_length=TRANSLATED_MAX)
-    ] = ()  # see facts.Path.translated
-    upstream: Annotated[tuple[str, ...], msgspec.Meta(max_length=TRANSLATED_MAX)] = ()  # see facts.Path
+    ] = ()  # the (address, port) pairs to which the source's host DNATs the probes
+    # For DNS probes: the resolvers to which the source's host relays the queries.
+    upstream: Annotated[tuple[str, ...], msgspec.Meta(max_length=TRANSLATED_MAX)] = ()
 
     def other(self, me: HostId) -> End:
         """Return the end of the path that is not on this host, or the source if both ends are here."""
@@ -71,7 +73,7 @@ class Question(msgspec.Struct, frozen=True):
 
 
 async def begin(cluster: Cluster, asked: Question) -> bool:
-    """Start watching the path's packets. Return False if the kernel or nft refuses."""
+    """Start tracing the path's packets with nftables. Return False if the kernel or nft refuses."""
     packets = cluster.kernel.packets
     try:
         devices = [*_devices(cluster, asked).values()]
@@ -92,14 +94,15 @@ async def begin(cluster: Cluster, asked: Question) -> bool:
 
 
 async def end(cluster: Cluster, asked: Question) -> dict[str, Seen]:
-    """Stop tracing packets, and return what happened to each flow (see ``flows`` for their names).
+    """Stop tracing packets, and return what happened to each named group of packets (see ``flows``).
 
     "out" and "back" cover the probes of both the container and the daemon. "out_container" and
     "back_container" cover only the container's.
     """
     found = await cluster.reconciler.in_kernel_thread(cluster.kernel.packets.end, asked.watch)
     seen = {flow: from_sight(sight) for flow, sight in found.items()}
-    # Count only the daemon's probes: they are all sent while both hosts are tracing, so the counts compare.
+    # Take the packet counts from the daemon's probes only. Those are all sent while both hosts are tracing,
+    # so the two hosts' counts are comparable.
     for flow in ("out", "back"):
         real, counted = seen.get(flow, Seen()), seen.pop(f"{flow}_counted", Seen())
         if real.stages:
@@ -129,7 +132,8 @@ def flows(cluster: Cluster, asked: Question) -> dict[str, list[str]]:
                 *ips, cluster.settings.vxlan.port, asked.port * asked.udp
             )
             found[f"{word}_counted"] = [counted]
-            # Replies from outside the cluster match any destination: NAT addresses them to the host.
+            # For replies from outside the cluster, match any destination address: because of masquerading
+            # they are addressed to the host, not the container.
             to = ips[1] if sender.host else b""
             found[f"{word}_bare"] = packetwatch.bare(
                 ips[0], to, asked.port, answer=word == "back", udp=asked.udp
@@ -156,7 +160,10 @@ def flows(cluster: Cluster, asked: Question) -> dict[str, list[str]]:
 
 
 def _ports(cluster: Cluster, asked: Question) -> dict[str, tuple[str, int, int]]:
-    """Return (remote address, local port, remote port) for gossip and for the encrypted tunnel, if any."""
+    """Return (other host's address, local port, remote port) for gossip and, if used, for WireGuard.
+
+    The keys are "gossip" and "sealed". The result is empty if the path involves no other known host.
+    """
     other = bytes.fromhex(asked.other(cluster.me).host)
     address = cluster.node.address_of(other)
     if address is None or other == cluster.me:
@@ -231,7 +238,7 @@ async def examine(cluster: Cluster, asked: Question) -> Survey:
 
 
 def with_marks(asked: Question, host: str, seen: Mapping[str, Seen]) -> Question:
-    """Add the fwmarks that ``host`` saw on the probes to ``asked``, since routing rules can match marks."""
+    """Return ``asked`` with the fwmarks that the probes had on ``host``, as routing may depend on them."""
     word = "out" if host == asked.ends[0].host else "back"
     flows = {
         "tunnel": (f"sealed_{word}", word),
@@ -247,7 +254,7 @@ def with_marks(asked: Question, host: str, seen: Mapping[str, Seen]) -> Question
 
 
 def _devices(tables: Tables, asked: Question) -> dict[str, str]:
-    """Return the names of this host's devices on the path, by their roles in Survey.devices."""
+    """Return the names of this host's devices on the path, by role ("bridge", "underlay" and so on)."""
     network_id = bytes.fromhex(asked.network)
     network, mine = tables.networks.get(network_id), tables.hosts.get(tables.me)
     found = {"underlay": mine.card if mine is not None else ""}
@@ -263,7 +270,7 @@ def _devices(tables: Tables, asked: Question) -> dict[str, str]:
 
 
 def _packets(cluster: Cluster, asked: Question) -> dict[str, Packet]:
-    """Describe the packets for which to look up a route. Each key becomes a key of Survey.routes."""
+    """Describe the packets whose routes are to be looked up, by kind of traffic (see Survey.routes)."""
     source, target = asked.ends
     found: dict[str, Packet] = {}
     ports = _ports(cluster, asked)
@@ -286,7 +293,7 @@ def _packets(cluster: Cluster, asked: Question) -> dict[str, Packet]:
 
 
 def _is_here(tables: Tables, end: End) -> bool:
-    """Return whether an end is a container on one of this host's bridges."""
+    """Return whether an end of the path is a container on one of this host's bridges."""
     id_ = bytes.fromhex(end.id)
     endpoint, at = tables.endpoints.get(id_), tables.attachments.get(id_)
     if endpoint is None or at is None or not end.ip or not at.host_if.startswith(names.VETH):
@@ -303,7 +310,7 @@ def _versions(tables: Tables, asked: Question) -> Iterator[tuple[str, tuple[int,
 
 
 async def _interfaces(cluster: Cluster, asked: Question) -> dict[str, Interface]:
-    """Inspect the interfaces of the ends that are containers on this host."""
+    """Inspect the interface of each end of the path that is a container on this host."""
     found: dict[str, Interface] = {}
     for each in asked.ends:
         at = cluster.attachments.get(bytes.fromhex(each.id))
@@ -312,8 +319,8 @@ async def _interfaces(cluster: Cluster, asked: Question) -> dict[str, Interface]
         there = await cluster.reconciler.in_kernel_thread(cluster.kernel.far_end, at.host_if)
         if there is not None:
             found[each.id] = Interface(True, there.name, there.up, there.ips)
-        # Only a veth is certainly gone. A macvlan or ipvlan may be in a namespace that meshd has not found
-        # yet.
+        # The interface was not found. If it is a veth, it is certainly gone. A macvlan or ipvlan may be in a
+        # namespace that meshd has not found yet.
         elif at.host_if.startswith(names.VETH):
             found[each.id] = Interface(False)
     return found

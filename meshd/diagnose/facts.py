@@ -16,7 +16,11 @@ State = Literal["ok", "wrong", "unknown", "out", "warn"]
 HexId = Annotated[str, msgspec.Meta(pattern=r"^([0-9a-f]{32})?$")]
 
 Answer = Literal["", "answered", "refused", "silent", "unreachable"]
-"""A probe's result. "refused": nothing listens on the port. "unreachable": the sender has no route."""
+"""A probe's result.
+
+"refused" means that nothing listens on the port, "silent" that the probe timed out, and "unreachable" that
+the sender has no route. "" means that there is no result.
+"""
 
 
 class Step(msgspec.Struct, frozen=True):
@@ -88,7 +92,7 @@ class Rule(msgspec.Struct, frozen=True):
 
 
 class Seen(msgspec.Struct, frozen=True):
-    """What happened to one flow of probes in a namespace. See FlowTrace in kernel/firewall/packetwatch.py."""
+    """What happened to a group of probes in one namespace. packetwatch.FlowTrace describes the fields."""
 
     stages: frozenset[str] = frozenset()
     dropped: str = ""
@@ -122,10 +126,10 @@ class Device(msgspec.Struct, frozen=True):
     mac: str = ""
     arp: bool = True  # false after `ip link set arp off`
     xdp: bool = False  # an XDP program is attached
-    port_state: str = ""  # "forwarding", "disabled" and so on, if it is a bridge port
-    addresses: tuple[str, ...] = ()  # with their prefix lengths
+    port_state: str = ""  # for a bridge port, its STP state: "forwarding", "disabled" and so on
+    addresses: tuple[str, ...] = ()  # the interface's IP addresses, with their prefix lengths
     root_qdisc: str = ""
-    filters: bool = False  # it has a clsact or ingress qdisc, whose tc filters can divert packets
+    filters: bool = False  # whether there is a clsact or ingress qdisc, whose filters can divert packets
     dropping: tuple[Qdisc, ...] = ()
     forwarding: bool = True  # net.ipv4.conf.NAME.forwarding
     arp_ignore: int = 0  # net.ipv4.conf.NAME.arp_ignore
@@ -134,7 +138,7 @@ class Device(msgspec.Struct, frozen=True):
 
 
 class Route(msgspec.Struct, frozen=True):
-    """How the kernel routes a packet, with the entries that decide it."""
+    """How the kernel routes a packet: the route, the routing rule and the next hop's neighbour entry."""
 
     destination: str
     # "unicast" or "local"; "blackhole", "unreachable" or "prohibit"; "none" if there is no route; or
@@ -144,10 +148,14 @@ class Route(msgspec.Struct, frozen=True):
     gateway: str = ""
     prefix: str = ""  # the matching route's prefix; "" if a routing rule rejects the packet
     table: int = 254
-    rule: int | None = None  # priority of the rule that rejects the packet or selects a table other than main
+    # The priority of the routing rule that rejects the packet, or that selects a routing table other than
+    # main.
+    rule: int | None = None
     subnet: str = ""  # the directly connected subnet that contains the destination, if any
     subnet_device: str = ""
-    neighbour: str = ""  # the next hop's entry: "learned", "permanent", "failed", or "" if there is none
+    # The state of the next hop's neighbour entry: "learned", "permanent", "failed", or "" if there is no
+    # entry.
+    neighbour: str = ""
     neighbour_mac: str = ""
     mtu: int = 0  # the route's own MTU, if it sets one
 
@@ -168,7 +176,8 @@ class Survey(msgspec.Struct, frozen=True):
     legacy: tuple[Rule, ...] = ()
     settings: dict[str, int] = {}  # sysctls, by name
     enable_forwarding: str = ""  # the command that turns IP forwarding on, if it is off
-    listeners: tuple[str, ...] | None = None  # in a container only: the addresses that listen on the port
+    # In the target container only: the addresses on which a socket listens at the probed port.
+    listeners: tuple[str, ...] | None = None
     # Containers only: what happened to the packets sent ("out"), the packets received ("in"), and ARP
     # ("arp").
     seen: dict[str, Seen] = {}
@@ -177,12 +186,14 @@ class Survey(msgspec.Struct, frozen=True):
 class Facts(msgspec.Struct, frozen=True):
     """One host's evidence about a path."""
 
-    versions: dict[str, tuple[int, int]] = {}  # this host's version of each end's record, by endpoint id
+    # The version of each of the path's two endpoint records on this host, by endpoint id.
+    versions: dict[str, tuple[int, int]] = {}
     interfaces: dict[str, Interface] = {}  # the interfaces of the path's local endpoints, by id
     rows: tuple[str, ...] = ()  # missing kernel objects that the path needs
     carried: int = 0  # path MTU to the other host in bytes; 0 if not measured
     answer: Answer = ""  # the target's response to a probe from this host, if the target is local
-    seen: dict[str, Seen] = {}  # what happened to the watched packets, by flow name (``evidence.flows``)
+    # What happened to the traced packets, by group. ``evidence.flows`` explains the groups' names.
+    seen: dict[str, Seen] = {}
     checksums: str = ""  # the checksum offload problem of this host's NICs, if any
     tunnel: tuple[str, str] | None = None  # why this host's end of the encrypted tunnel is down, and a hint
     survey: Survey | None = None
@@ -242,9 +253,9 @@ class Path(msgspec.Struct, frozen=True):
     mtu: int  # the MTU of the containers' interfaces
     overhead: int  # bytes that the tunnel adds; 0 without a tunnel
     port: int = 0  # TCP or UDP port, or 0 for a ping
-    barred: tuple[str, str] | None = None  # reason and remedy, if network isolation forbids the path
+    barred: tuple[str, str] | None = None  # (reason, remedy), if the networks' settings rule out this path
     facts: Mapping[str, Facts | Silence] = {}  # by host id
-    reply: Reply | None = None  # None if the source's namespace could not be entered
+    reply: Reply | None = None  # the result of the source container's probes; None if it sent none
     gossip_port: int = 7947
     vxlan_port: int = 4789
     wireguard_port: int = 0  # 0 unless the network is encrypted
@@ -261,16 +272,16 @@ class Path(msgspec.Struct, frozen=True):
     upstream: tuple[str, ...] = ()  # for DNS probes, the resolvers to which the source's host relays them
 
     def of(self, end: End) -> Facts:
-        """Return the facts from an end's host, or empty facts if it did not answer."""
+        """Return the evidence from the host of one end, or empty evidence if that host did not answer."""
         found = self.facts.get(end.host)
         return found if isinstance(found, Facts) else Facts()
 
     def survey(self, end: End) -> Survey:
-        """Return the survey of an end's host, or an empty one."""
+        """Return the devices, routes and counters of one end's host. They are empty if it sent none."""
         return self.of(end).survey or Survey()
 
     def seen(self, end: End, flow: str) -> Seen:
-        """Return what happened to a flow's packets on an end's host."""
+        """Return what happened to the group of traced packets named ``flow``, on the host of ``end``."""
         return self.of(end).seen.get(flow, Seen())
 
     def address_of(self, end: End) -> str:
@@ -301,5 +312,5 @@ class Path(msgspec.Struct, frozen=True):
 
     @property
     def tunnelled(self) -> bool:
-        """Whether the ends are on two hosts of an overlay."""
+        """Whether the path runs through an overlay network's tunnel between two hosts."""
         return bool(self.overhead) and bool(self.target.host) and self.source.host != self.target.host

@@ -30,7 +30,7 @@ TABLE = "meshctl"
 
 
 class Inquiry(msgspec.Struct, frozen=True):
-    """The probes that a container sends or receives."""
+    """Describes the probes to watch for inside a container."""
 
     address: str  # the container's own address
     peer: str
@@ -40,7 +40,7 @@ class Inquiry(msgspec.Struct, frozen=True):
 
 
 def examine(asked: Inquiry) -> Survey:
-    """Watch the probes for a moment, then survey the current namespace. Raises KernelError."""
+    """Trace the probes briefly, then read this namespace's devices and routes. Raises KernelError."""
     own, peer = ip_address(asked.address).packed, ip_address(asked.peer).packed
     with iproute.connect() as ip:
         indexes = [each["index"] for each in ip.get_addr(address=asked.address)]

@@ -5,8 +5,8 @@ No I/O. Between two hosts, a probe passes these stages (netfilter hooks, see ker
     container, port_in, port_out | sent, leaves | arrives, taken | port_in, port_out, container
           sender's bridge          VXLAN packet, on both hosts         receiver's bridge
 
-The method for each leg yields the possible causes, the most specific first. If it finds none, it yields an
-"unknown" step that says where the probes were last seen.
+For each leg of the path, one method yields the possible causes, the most specific first. If a method finds no
+cause, it yields a diagnosis step with the state "unknown" that says where the probes were last seen.
 """
 
 import itertools
@@ -28,7 +28,7 @@ SOURCE_NAT = ("snat", "masquerade")
 
 
 def first(steps: Iterable[Step]) -> Iterator[Step]:
-    """Yield the steps up to the first one that is not ok."""
+    """Yield diagnosis steps up to and including the first one that is not ok."""
     for step in steps:
         yield step
         if step.state != "ok":
@@ -36,12 +36,15 @@ def first(steps: Iterable[Step]) -> Iterator[Step]:
 
 
 def follow(path: Path, sender: End, receiver: End, direction: str) -> Iterator[Step]:
-    """Follow one direction between two endpoints, up to the first fault. ``direction`` is "out" or "back"."""
+    """Follow the packets from one endpoint to another, and yield diagnosis steps up to the first fault.
+
+    ``direction`` is "out" for the probes, or "back" for the replies.
+    """
     return first(_Journey(path, sender, receiver, direction).between_endpoints())
 
 
 def follow_outside(path: Path) -> Iterator[Step]:
-    """Follow probes to an address that is not an endpoint's, and the answers, up to the first fault."""
+    """Follow probes to a non-endpoint address and the replies, and yield steps up to the first fault."""
     there, back = (
         _Journey(path, path.source, path.target, "out"),
         _Journey(path, path.target, path.source, "back"),
@@ -62,7 +65,7 @@ def follow_gossip(path: Path, sender: End, receiver: End, direction: str) -> Ite
 
 
 def cut_off(path: Path, end: End, other: End) -> Iterator[Step]:
-    """Look on ``end``'s host for the reason why it cannot exchange packets with ``other``'s host."""
+    """Use the evidence from ``end``'s host to explain why that host cannot reach ``other``'s host."""
     journey, host = _Journey(path, end, other, "out"), Place(end.host_name)
     address = path.underlays.get(other.host, Underlay()).address
     what = f"connections between {end.host_name} and {other.host_name}"
@@ -89,7 +92,7 @@ def port_options(path: Path) -> tuple[object, ...]:
 
 
 def trace_there(path: Path, end: End) -> str:
-    """Say how to trace the same path on ``end``'s host, where meshctl can enter that container."""
+    """Return advice to repeat the trace on ``end``'s host, where meshctl can inspect ``end``'s container."""
     # Name endpoints by id, because replicas share a name. To trace IPv6, the target must be given by address.
     to = path.target.ip if ":" in path.target.ip else path.target.id[:12] or path.target.ip
     port = port_options(path)
@@ -186,7 +189,7 @@ class _Journey:
 
     @property
     def _expected(self) -> bool:
-        """Whether the sender should have sent packets: meshctl's probes, or replies to probes it got."""
+        """Whether the sender should have sent anything: probes if it is the source, or else replies."""
         if self.direction == "out":
             return self.path.reply is not None
         return not self.path.udp and "port_out" in self.path.seen(self.sender, "out_bare").stages
@@ -230,8 +233,8 @@ class _Journey:
         ):
             yield self._wrong_gateway(route, device)
         name = "the gateway" if route.gateway else self.receiver.name
-        # On a LAN, a learned entry may rightly differ from the endpoint's MAC: an ipvlan uses its parent's
-        # MAC.
+        # On a LAN, a learned neighbour entry may rightly differ from the endpoint's MAC, because an ipvlan
+        # uses its parent interface's MAC.
         if path.routed or route.neighbour == "permanent":
             yield from causes.wrong_neighbour(place, route, name, self._next_hop_mac())
 
@@ -334,9 +337,11 @@ class _Journey:
         seen = inside.seen.get("in", Seen())
         traffic = self.traffic
         yield from causes.dropped(place, seen, what, traffic)
-        # If the source is remote, this host sent the probes for it, and replies show only in the container.
+        # If the source container is on another host, this host probed the target in its place. The replies to
+        # those probes are visible only inside the target container.
         answered |= path.reply is None and "leaves" in inside.seen.get("out", Seen()).stages
-        # A container that replied is fine, unless it refused: a firewall or NAT rule may have caused that.
+        # If the container replied, it received the probes. But if the reply was a refusal, keep looking: a
+        # firewall or NAT rule in the container may have sent it.
         if answered and (path.reply or path.of(receiver)).answer != "refused":
             return
         yield from causes.changed(place, seen, what, traffic)
@@ -364,7 +369,7 @@ class _Journey:
 
     # --- bridges --------------------------------------------------------------------------------------------
     def _through_bridge(self, end: End, seen: Seen) -> Iterator[Step]:
-        """Examine the bridge on one end's host, which the probes have entered."""
+        """Explain probes that entered the bridge on ``end``'s host and did not leave it."""
         place, survey = Place(end.host_name), self.path.survey(end)
         if "port_in" not in seen.stages or not self._on_link:
             return
@@ -398,7 +403,11 @@ class _Journey:
         yield from self.between_hosts(flow, vxlan, self.what, "" if path.wireguard_port else "tunnel")
 
     def between_hosts(self, flow: str, traffic: Traffic, what: str, route: str) -> Iterator[Step]:
-        """Follow UDP packets between the hosts. ``route`` is their route's key in Survey.routes, or ""."""
+        """Follow UDP packets from the sender's host to the receiver's host.
+
+        ``flow`` names the group of traced packets. ``route`` is the key of their route in Survey.routes, or
+        "" if their route was not looked up.
+        """
         path, near, far, port = self.path, self.near, self.far, traffic.label
         left, came = path.seen(self.sender, flow), path.seen(self.receiver, flow)
         yield from causes.banned(near, left, what, "to")
@@ -474,8 +483,8 @@ class _Journey:
         if connected and (route.device, route.gateway) == (control.device, control.gateway):
             yield from causes.traffic_control(near, [device], what)
             return
-        # Blame the route only with further evidence. A gateway on the usual interface may be intended, and
-        # the other host may simply be off.
+        # Blame the route only if there is further evidence against it. A route via a gateway on the usual
+        # interface may be intentional, and the other host may simply be switched off.
         elsewhere = route.kind == "local" or (device is not None and route.device != device.name)
         if route.neighbour == "failed" or elsewhere or path.told(self.receiver):
             yield from causes.misrouted(near, route)
@@ -701,7 +710,8 @@ class _Journey:
         """Follow the DNS queries that the host relays to its own resolvers."""
         host, survey, what = self.near, self.here, "the queries that meshd relays"
         left, came = (self.path.seen(self.sender, flow) for flow in ("relay_out", "relay_back"))
-        # If the container addressed the upstream resolver itself, its answers were counted as "back_bare".
+        # If the container addressed the upstream resolver directly, the resolver's answers were traced as
+        # replies to the container's probes (the group "back_bare").
         if not came.stages and "arrives" in (back := self.path.seen(self.sender, "back_bare")).stages:
             came = back
         queries, answers = Traffic.udp(DNS_PORT), Traffic("DNS answers", "udp sport 53", "-p udp --sport 53")

@@ -22,7 +22,7 @@ class Check(NamedTuple):
     name: str
     passed: bool
     detail: str
-    remedy: str = ""  # a command
+    remedy: str = ""  # a shell command that fixes the problem, if there is one
 
 
 def checks(cluster: Cluster) -> Iterator[Check]:
@@ -53,7 +53,7 @@ def _ordinary_networks_with_pods(tables: Tables) -> list[str]:
 
 
 def _nodes(cluster: Cluster, network: NetworkId) -> Check:
-    """Check that every live host has its own endpoint on a pod network."""
+    """Check that every live host has a --host-access endpoint on the pod network, to reach the pods."""
     name, device, endpoints = cluster.networks[network].name, names.host(network), cluster.endpoints
     missing = sorted(
         cluster.host_name(host)

@@ -86,5 +86,5 @@ UNKNOWN = "the cause is unknown", "check that meshd's rules are up to date: mesh
 
 
 def explain(rule: str) -> tuple[str, str]:
-    """Return the reason why a rule of meshd's acted, and the remedy. ``rule`` is as in Seen.dropped."""
+    """Return why one of meshd's nftables rules dropped a probe, and the remedy. ``rule`` is its text."""
     return next(((why, remedy) for pattern, why, remedy in REASONS if re.search(pattern, rule)), UNKNOWN)

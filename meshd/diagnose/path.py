@@ -19,7 +19,8 @@ from meshd.diagnose.facts import Device, End, Path, Seen, Silence, State, Step, 
 from meshd.plan.tunnel import ENABLE_IPV6
 
 AWAY = ("left", "forgotten")
-ACCEPTS = "nft accepts "  # prefix of the Facts.rows entries about meshd's accept rules in other firewalls
+# Starts each message about a missing accept rule that meshd needs in another program's firewall.
+ACCEPTS = "nft accepts "
 LOSS_MIN = 2  # a single lost probe may be chance
 RULED_OUT = {
     "interface": "the containers' interfaces",
@@ -27,7 +28,7 @@ RULED_OUT = {
     "kernel": "meshd's devices and entries",
     "mtu": "the path MTU",
 }
-"""For each step's name, the text that the verdict lists under "ruled out" if that step has passed."""
+"""By name of a diagnosis step: the text that the verdict lists as "ruled out" if that step has passed."""
 
 
 def judge(path: Path) -> Verdict:
@@ -69,8 +70,9 @@ def judge_translated(path: Path) -> list[Step]:
 def judge_hosts(path: Path, rtt_ms: float | None, *, endpoint: bool) -> Verdict:
     """Judge the path between two hosts, for `meshctl ping`.
 
-    ``endpoint`` means that the user named an endpoint; then also check that it answers its own host.
-    Otherwise the path's endpoints were picked only to test the tunnel, and the steps show their hosts' names.
+    ``endpoint`` is true if the user pinged an endpoint. The verdict then also says whether that endpoint
+    answers the host that it is on. If the user pinged a host, the path's endpoints were picked only to test
+    the tunnel, so the steps show their hosts' names instead.
     """
     if not endpoint:
         ends = (path.source, path.target)
@@ -211,7 +213,10 @@ def _delivered(path: Path) -> bool:
 
 
 def _narrow_prefix(path: Path, end: End, device: Device) -> str:
-    """Return the interface's address/prefix if that subnet wrongly excludes the other end, or else ""."""
+    """Return the device's "address/prefix" if the prefix is too long to include the next hop, or else "".
+
+    The next hop is the other endpoint or, if the other end is no endpoint, the gateway.
+    """
     other = path.target if end is path.source else path.source
     peer = other.ip if other.host else path.gateway
     if not path.address_of(end) or not peer or ip_address(peer) not in ip_network(path.subnet):
@@ -238,7 +243,7 @@ def _restore(path: Path, end: End, device: str) -> list[str]:
 
 
 def _devices(path: Path) -> Iterator[Step]:
-    """Check the bridges, their ports and the tunnel."""
+    """Check the bridges, the bridge ports on the path, and the tunnel."""
     for end in {end.host: end for end in (path.source, path.target) if end.host}.values():
         host, devices = Place(end.host_name), path.survey(end).devices
         bridge = devices.get("bridge")
@@ -271,7 +276,7 @@ def _tunnel(path: Path) -> Iterator[Step]:
 
 
 def _records(path: Path) -> Iterator[Step]:
-    """Compare both hosts' records of the two ends. An endpoint's own host is authoritative."""
+    """Check that each host has the same record of the remote endpoint as that endpoint's host has."""
     if not path.target.host or path.source.host == path.target.host:
         return
     right = True
@@ -304,7 +309,7 @@ def _rows(path: Path) -> Iterator[Step]:
 
 
 def _accepts(path: Path) -> Iterator[Step]:
-    """Report that another firewall's chain lacks meshd's accept rules, on a host that may drop the probes."""
+    """Report that meshd's accept rules are missing from another firewall, if that may stop the probes."""
     other_family = r"chain ip(tables-legacy)? " if ":" in path.source.ip else r"chain ip6"
     for end in (path.source, path.target):
         came = [path.seen(end, flow).stages for flow in ("out_bare", "back_bare")]
@@ -437,7 +442,7 @@ def _checksums(path: Path) -> Iterator[Step]:
 
 
 def _service(path: Path) -> Iterator[Step]:
-    """Judge how the target answered the source's probes. If the source sent none, use the host's probe."""
+    """Judge the target's answer to the source's probes or, if there were none, to its own host's probe."""
     end, reply = path.target, path.reply
     answer = path.of(end).answer if reply is None else reply.answer
     listeners = path.inside.get(end.id, Survey()).listeners
@@ -532,7 +537,7 @@ def _silent_daemons(path: Path, state: State) -> Iterator[Step]:
 
 
 def _reply(path: Path, steps: list[Step]) -> Iterator[Step]:
-    """Judge the result of the probes. ``steps`` are the steps so far."""
+    """Yield the final diagnosis step: whether the target answered. ``steps`` are the earlier steps."""
     reply, source, target = path.reply, path.source, path.target
     if reply is None:
         yield from _unexplained(path, steps)

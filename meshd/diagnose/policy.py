@@ -1,4 +1,4 @@
-"""Adds the policy's verdict to a trace."""
+"""Adds the network policy's verdict to the result of `meshctl trace`."""
 
 import msgspec
 
@@ -11,14 +11,17 @@ from meshd.runtime.cluster import Cluster
 
 
 async def ends(cluster: Cluster, source: str, target: str) -> Ends:
-    """Resolve a trace's two ends. If the policy denies pings, set ``mtu`` to 0, which skips the MTU test."""
+    """Resolve the source and target of a trace.
+
+    If the network policy denies pings between them, the result's ``mtu`` is 0, so meshctl skips the MTU test.
+    """
     found = await services.ends(cluster, source, target)
     ping = _judge(cluster, found, 0)
     return msgspec.structs.replace(found, mtu=0) if ping is not None and ping.remedy else found
 
 
 async def diagnose(cluster: Cluster, request: TraceRequest) -> Verdict:
-    """Diagnose a path. If the policy denies it, nothing else is examined. Raises NotFound, Conflict."""
+    """Diagnose a path. If network policy denies the path, report only that. Raises NotFound, Conflict."""
     if not any(policy.isolations for policy in cluster.part(Policies).networks.values()):
         return await services.diagnose(cluster, request)
     found = await services.ends(cluster, request.source, request.target)
@@ -47,7 +50,7 @@ async def diagnose(cluster: Cluster, request: TraceRequest) -> Verdict:
 
 
 def _judge(cluster: Cluster, found: Ends, port: int, *, udp: bool = False) -> Judgement | None:
-    """Judge a path within one network, or to the outside. Return None if no policy applies."""
+    """Return the network policy's verdict on a path, or None if no policy applies to the path."""
     source, target = (cluster.endpoints.get(bytes.fromhex(end.id)) for end in (found.source, found.target))
     if source is None or not found.target.ip or (target is not None and target.network != source.network):
         return None

@@ -22,9 +22,9 @@ from meshd.runtime.cluster import Cluster
 from meshd.services import spec
 from meshd.services.table import ServiceTable
 
-LISTED_MAX = 10  # published ports listed in a verdict
-EXAMINED_MAX = 3  # backends examined for a service
-UNEXPLAINED = ("port", "reply")  # names of failed steps that show only a symptom, not its cause
+LISTED_MAX = 10  # limit on the published ports that a verdict lists
+EXAMINED_MAX = 3  # limit on the backends of a service that are examined
+UNEXPLAINED = ("port", "reply")  # diagnosis steps whose failure shows only a symptom, not its cause
 
 
 class _Publisher(NamedTuple):
@@ -32,7 +32,7 @@ class _Publisher(NamedTuple):
 
     name: str
     endpoints: list[EndpointId]  # the containers that get new connections
-    port: int  # the port in those containers
+    port: int  # the container port to which the published port is forwarded
     inspect: str  # the `meshctl ... inspect` command for this endpoint or service, suggested as a remedy
 
 
@@ -85,7 +85,7 @@ async def diagnose(cluster: Cluster, request: TraceRequest) -> Verdict:
             faults += await _container_faults(cluster, publisher, address, detail)
 
     steps = [step for step in verdict.steps if step.state != "wrong" and step.step != journey.LOST]
-    steps.insert(2, published)  # after the two ends
+    steps.insert(2, published)  # after the steps "from" and "to"
     if not faults and failed is None:
         return Verdict(True, verdict.verdict, verdict.remedy, steps)
     if not faults:
@@ -97,7 +97,10 @@ async def diagnose(cluster: Cluster, request: TraceRequest) -> Verdict:
 
 
 def _member_at(cluster: Cluster, address: str, source: End) -> tuple[HostId, str] | None:
-    """Return the host that has ``address``, and the probes' source address as it sees them (after NAT)."""
+    """Return the cluster host that has ``address``, and the source address that the probes have there.
+
+    The source address is the one after masquerading. Returns None if the probes cannot be traced on any host.
+    """
 
     def addresses(host: HostId) -> list[str]:
         facts, member = cluster.hosts.get(host), cluster.members.get(host)
@@ -158,7 +161,7 @@ def _host_faults(place: Place, facts: Facts, what: str, port: int, *, published:
     traffic = Traffic(label, f"tcp dport {port}", f"-p tcp --dport {port}")
     if published:  # if meshd does not publish the port, another program's DNAT rule for it is no fault
         yield from causes.changed(place, seen, what, traffic)
-    if "routed" in seen.stages:  # the destination port has been translated by now
+    if "routed" in seen.stages:  # DNAT has changed the port by this hook, so match the original port
         original = f"meta l4proto tcp ct original proto-dst {port}"
         traffic = Traffic(label, original, f"-p tcp -m conntrack --ctorigdstport {port}")
     yield from causes.dropped(place, seen, what, traffic)
@@ -175,7 +178,7 @@ def _host_faults(place: Place, facts: Facts, what: str, port: int, *, published:
 async def _container_faults(
     cluster: Cluster, publisher: _Publisher, address: str, mapping: str
 ) -> list[Step]:
-    """Have each container behind the port probed by its own host, and return the first fault found."""
+    """Ask the host of each container behind a published port to probe it. Return the first fault found."""
     for id_ in publisher.endpoints[:EXAMINED_MAX]:
         if id_ not in cluster.endpoints:
             continue

@@ -28,7 +28,7 @@ RELAYS_TRIED = 3
 
 
 class Relayed(msgspec.Struct, frozen=True):
-    """A query that the receiver passes on to ``host``. If ``name`` is "", it only tests the connection."""
+    """A request to pass the query ``name`` on to ``host``. If ``name`` is "", only test the connection."""
 
     host: HexId
     name: Literal["", "path-begin", "path-look", "path-end", "path-examine"] = ""
@@ -44,7 +44,7 @@ class Hosts:
         self.silent: dict[str, Silence] = {}
         """The hosts that do not answer, and are not asked again."""
         self.through: dict[str, HostId] = {}
-        """The third host through which a host is queried, if it cannot be reached directly."""
+        """For each host that cannot be reached directly: the host that relays queries to it."""
 
     async def ask(
         self, name: str, asked: Question | Mapping[str, Question], shape: type[T], *, required: bool = False
@@ -136,7 +136,10 @@ async def _closed(cluster: Cluster, host: HostId) -> Silence | None:
 
 
 async def _only_port_blocked(cluster: Cluster, host: HostId) -> Silence | None:
-    """Describe a host whose gossip port is silent although its kernel answers. None if that is silent too."""
+    """Test whether a host that is silent on its gossip port answers on another TCP port.
+
+    If it does, return a diagnosis that blames a firewall. Otherwise return None.
+    """
     if (address := cluster.node.address_of(host)) is None:
         return None
     try:

@@ -1,4 +1,4 @@
-"""Asks the kernel how it routes a packet, and finds the route, rule and neighbour entry that decide it.
+"""Asks the kernel how it routes a packet: by which route, routing rule and neighbour entry.
 
 All calls block. ``ip`` is a pyroute2.IPRoute. Route requests are packed by hand, for two reasons. pyroute2
 cannot put a port in a route look-up. It also cannot make the kernel filter a route dump, and a router's full
@@ -23,9 +23,10 @@ RTM_NEWROUTE, RTM_GETROUTE = 24, 26
 RTA_DST, RTA_SRC, RTA_IIF, RTA_MARK, RTA_IP_PROTO, RTA_DPORT = 1, 2, 3, 16, 27, 29
 RTMSG = struct.Struct(
     "=8BI"
-)  # family, destination and source lengths, tos, table, protocol, scope, type, flags
+)  # struct rtmsg: family, destination and source prefix lengths, tos, table, protocol, scope, type, flags
 RTM_F_FIB_MATCH = 0x2000  # return the routing table entry that matched, like `ip route get fibmatch`
-RTM_F_LOOKUP_TABLE = 0x1000  # report the route's table; IPv4 only, as IPv6 does so anyway and rejects it
+# Makes the kernel report the route's routing table. IPv4 only: IPv6 does so anyway, and rejects the flag.
+RTM_F_LOOKUP_TABLE = 0x1000
 MAIN, LOCAL = 254, 255
 RTN_LOCAL = 2
 REJECTS = {6: "blackhole", 7: "unreachable", 8: "prohibit"}  # RTN_* and FR_ACT_* use the same numbers
@@ -91,7 +92,7 @@ def _accepted(ip: Any, link: Netlink, packet: Packet) -> Route:
 
 
 def _rejected(ip: Any, link: Netlink, packet: Packet, error: int) -> Route | None:
-    """Find the rule or route that rejects a packet. The kernel's own answer is only an error number."""
+    """Find the routing rule or route that rejects a packet, for which the kernel gave only an errno."""
     kind, routes = REJECT_BY_ERRNO.get(error), []
     if kind is not None:
         request = frames.request(RTM_GETROUTE, 0, RTMSG.pack(_family(packet), 0, 0, 0, 0, 0, 0, kind, 0))
@@ -169,7 +170,7 @@ def _selects(rule: Any, packet: Packet) -> bool:
 
 
 def _neighbour(ip: Any, address: str, index: int) -> tuple[str, str]:
-    """Return the state of a neighbour entry, as in Route.neighbour, and its MAC."""
+    """Return a neighbour entry's state ("learned", "permanent", "failed", or "" if absent) and its MAC."""
     from pyroute2 import NetlinkError
 
     family = socket.AF_INET6 if ":" in address else socket.AF_INET

@@ -102,7 +102,7 @@ def _none_ready(
     port: int,
     to: int,
 ) -> Step:
-    """Report a service without a ready backend. It forwards its TCP port ``port`` to the port ``to``."""
+    """Report that a service has no ready backend. ``port`` is the service's port, ``to`` the backends'."""
     service, what = found.service, f"no backend of service {found.service.name} is ready"
     backend = next((each for each in backends if each.id in failures), backends[0])
     id_, host = text_id(backend.id)[:12], cluster.host_name(backend.endpoint.host)

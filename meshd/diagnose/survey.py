@@ -47,7 +47,7 @@ class Counters(NamedTuple):
 
     errors: dict[str, int]
     legacy: dict[tuple[str, str, str, int], int]  # iptables-legacy drops, by (family, table, chain, handle)
-    qdiscs: dict[tuple[int, str, str], int]  # by ifindex, kind and parent
+    qdiscs: dict[tuple[int, str, str], int]  # packets dropped by each qdisc, by (ifindex, kind, parent)
 
 
 def read_counters() -> Counters:
@@ -117,7 +117,7 @@ def _counters(ip: Any) -> Counters:
 
 def _statistics() -> Iterator[tuple[str, int]]:
     """Yield the kernel's network counters, named as nstat(8) names them."""
-    for file in ("snmp", "netstat"):  # pairs of lines: names, then values
+    for file in ("snmp", "netstat"):  # these files alternate a line of counter names and a line of values
         with suppress(OSError):
             lines = [line.split() for line in (STATISTICS / file).read_text().splitlines()]
             for (group, *names), (_, *values) in zip(lines[::2], lines[1::2], strict=False):
@@ -137,7 +137,10 @@ def _settings() -> Iterator[tuple[str, int]]:
 
 
 def _addresses(link: netlink.Netlink, nsid: int | None = None) -> Addresses:
-    """Read the addresses of this namespace, or of the namespace ``nsid``, which pyroute2 cannot query."""
+    """Read the IP addresses of this namespace or, if given, of the namespace with the id ``nsid``.
+
+    The request is packed by hand, because pyroute2 cannot query another namespace's addresses.
+    """
     request = addresses.dump_request() if nsid is None else addresses.dump_request(nsid=nsid)
     found = addresses.parse(link.dump(request, settled=False))
     return [(each.ifindex, ip_interface((each.ip, each.prefix))) for each in found]

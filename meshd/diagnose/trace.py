@@ -28,7 +28,7 @@ from meshd.state.lookup import ID_PREFIX_MIN_CHARS, hosts_meant
 from meshd.state.networks.encrypted import is_encrypted, overlay_needs
 from meshd.swim.members import State
 
-LOOKED_AT_ONCE = 5000  # yield to the event loop after searching this many endpoints, which takes 2 ms
+LOOKED_AT_ONCE = 5000  # endpoints searched before yielding to the event loop; this takes 2 ms
 NAMED_MAX = 4
 WATCH_ID_BYTES = 4
 
@@ -120,7 +120,7 @@ async def ends(cluster: Cluster, source: str, target: str) -> Ends:
 
 
 def dns_name(tables: Tables, source: End, name: str) -> str:
-    """Return ``name``'s FQDN on the source's network, or "" if the source may not use meshd's DNS."""
+    """Return the FQDN of ``name`` on the source's network, or "" if the source might not use meshd's DNS."""
     endpoint = tables.endpoints[bytes.fromhex(source.id)]
     network = tables.networks.get(endpoint.network)
     if network is None or not _is_ours(network) or pods.namespace_of(endpoint.name):
@@ -153,7 +153,7 @@ async def translated_faults(
     to: Sequence[tuple[str, int]],
     upstream: Sequence[str] = (),
 ) -> list[Step]:
-    """Find faults on the way to ``target``, an address that the source's host DNATs to those in ``to``."""
+    """Find faults on the way to ``target``, which the source's host DNATs to an (address, port) in ``to``."""
     if (endpoint := cluster.endpoints.get(bytes.fromhex(source.id))) is None:
         return []
     item = networks.by_id(cluster, endpoint.network)
@@ -170,7 +170,7 @@ async def translated_faults(
 
 
 async def from_own_host(cluster: Cluster, id_: EndpointId, family: int, port: int) -> Verdict:
-    """Probe an endpoint's TCP port from its own host. ``family`` is the address length: 4 or 16 bytes."""
+    """Have an endpoint's host probe the endpoint's TCP port. ``family`` is the address length, 4 or 16."""
     item = networks.by_id(cluster, cluster.endpoints[id_].network)
     path = _path(cluster, end_of(cluster, id_, family), end_of(cluster, id_, family), item)
     return judge(await _with_facts(cluster, msgspec.structs.replace(path, port=port), item, search=True))
@@ -196,7 +196,10 @@ async def ping(cluster: Cluster, request: PingRequest) -> Verdict:
 
 
 def _between(tables: Tables, host: HostId, endpoint: EndpointId | None) -> tuple[End, End, Item | None]:
-    """Choose an endpoint on each host, both on the same overlay, so that the tunnel can be tested."""
+    """Choose the two ends of a ping to ``host``, and return them with their network's record, if any.
+
+    If both hosts have endpoints on one overlay, the ends are two of these, so that the tunnel is tested too.
+    """
     on = tables.endpoints
     shared = on.networks_of(tables.me) & on.networks_of(host) if host != tables.me else set()
     if endpoint is not None:
@@ -213,7 +216,7 @@ def _between(tables: Tables, host: HostId, endpoint: EndpointId | None) -> tuple
 
 
 def _path(cluster: Cluster, source: End, target: End, item: Item | None) -> Path:
-    """Build a Path, without evidence yet. ``item`` is the network's record; None if the hosts share none."""
+    """Describe a path, without evidence yet. ``item`` is the network's record, or None if there is none."""
     mine, theirs = (cluster.hosts.get(bytes.fromhex(end.host)) for end in (source, target))
     member = cluster.members.get(bytes.fromhex(target.host))
     path = Path(
@@ -281,7 +284,10 @@ async def _find(cluster: Cluster, source: str, target: str) -> _Found:
 
 
 async def source_on(cluster: Cluster, text: str, among: Collection[NetworkId]) -> EndpointId | None:
-    """Find a source endpoint on one of these networks, preferring this host's. Raises Conflict."""
+    """Find the endpoint that ``text`` names on one of the networks ``among``, or None. Raises Conflict.
+
+    If several endpoints match, one on this host is preferred.
+    """
     found = [id_ for id_ in await _meant(cluster, text) if cluster.endpoints[id_].network in among]
     return _only(cluster, text, _local_first(cluster, found)) if found else None
 
@@ -347,7 +353,10 @@ def _pair(tables: Tables, source: EndpointId, target: EndpointId, ip: bytes | No
 
 
 def end_of(tables: Tables, id_: EndpointId, family: int = 0) -> End:
-    """Describe an endpoint. ``family`` selects the address by its length in bytes; 0 takes the first."""
+    """Describe an endpoint as one end of a path.
+
+    ``family`` is the length in bytes (4 or 16) of the address to use. By default, the first address is used.
+    """
     endpoint = tables.endpoints[id_]
     ip = next(
         (each for each in endpoint.ips if len(each) == family), endpoint.ips[0] if endpoint.ips else b""
@@ -360,7 +369,7 @@ def end_of(tables: Tables, id_: EndpointId, family: int = 0) -> End:
 
 
 def _host_end(tables: Tables, host: HostId) -> End:
-    """Describe an end that is a host, not an endpoint."""
+    """Describe a host itself, rather than one of its endpoints, as one end of a path."""
     member, name = tables.members.get(host), tables.host_name(host)
     state = "forgotten" if host in tables.forgotten else "unknown" if member is None else str(member.state)
     return End(name, "", host=text_id(host), host_name=name, host_state=state)
@@ -408,7 +417,7 @@ def _is_ours(network: Network | None) -> bool:
 
 
 async def _with_facts(cluster: Cluster, path: Path, item: Item | None, *, search: bool) -> Path:
-    """Add both hosts' facts to the path. With ``search``, also trace packets."""
+    """Return the path with the evidence from both hosts. With ``search``, they also trace packets."""
     asked = evidence.Question(
         (path.source, path.target),
         "" if item is None else text_id(item.id),

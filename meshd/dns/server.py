@@ -35,11 +35,13 @@ log = structlog.get_logger("meshd.dns")
 
 ALARM = AlarmKind("names", check="names")
 
-BEAT_S = 2.0  # how often meshd renews the redirect (which survives two misses) and rereads resolv.conf
+# How often meshd rereads resolv.conf and sends the heartbeat that keeps the DNS redirect active. The redirect
+# survives two missed heartbeats.
+BEAT_S = 2.0
 CHECK_S = 10.0  # interval of the check that other firewalls still accept DNS queries
 
-OPEN_QUERIES_MAX = 4096  # sockets for queries relayed over UDP; each holds at most 6 KiB of meshd's memory
-CONNECTIONS_MAX = 512  # TCP connections; each holds two sockets and at most one message per direction
+OPEN_QUERIES_MAX = 4096  # limit on sockets for relayed UDP queries; each costs meshd at most 6 KiB
+CONNECTIONS_MAX = 512  # limit on TCP clients; each holds two sockets and at most one message per direction
 
 REFUSALS = ("connections", "isolated", "open-queries", "queue-full", "too-large", "unknown-client")
 
@@ -57,7 +59,8 @@ class Resolver:
         self._refused = Counter(dict.fromkeys(REFUSALS, 0))
         self.redirect = Redirect()
         self.other_bridges = OtherBridges(cluster, self.redirect)
-        self.listeners: list[Callable[[Sequence[str]], None]] = []  # called when ``redirected`` changes
+        # Called with the list of redirected resolvers whenever that list changes.
+        self.listeners: list[Callable[[Sequence[str]], None]] = []
         self.queries = Counter(answered=0, relayed=0)
         self._stopping = False
         self.waits = False  # whether queries wait in systemd's sockets while the daemon restarts
@@ -66,7 +69,7 @@ class Resolver:
 
     @property
     def redirected(self) -> Sequence[str]:
-        """The resolvers whose queries are redirected to this server."""
+        """The resolvers for which nftables redirects containers' queries to meshd's name server."""
         return self._resolvers.redirected
 
     def upstream_for(self, resolver: str) -> Sequence[str]:
@@ -76,7 +79,7 @@ class Resolver:
         return [resolver] if resolver in self.redirected else self._resolvers.own
 
     def check_redirect(self) -> None:
-        """Set the redirect up again now, because a new network may need a routing rule for DNS replies."""
+        """Reinstall the DNS redirect now, because a new network may need a routing rule for DNS replies."""
         self._check_now.set()
 
     def refused(self) -> dict[str, int]:
@@ -118,7 +121,7 @@ class Resolver:
                 nursery.start_soon(_beat, sock.family, sock.getsockname()[0])
 
     def _route(self, flows: Flows, protocol: int, local: Any, peer: Any) -> Route:
-        """Choose the servers for a query that is not for a cluster name."""
+        """Choose the upstream servers to relay a query to, when meshd has no answer of its own."""
         flow = flows.find(protocol, local, peer)
         if flow is None or flow.server not in self.redirected:  # the query was addressed to meshd
             return Route(self._upstream or self._resolvers.own)
@@ -177,7 +180,7 @@ class Resolver:
             raise self.redirect.error
 
     async def stop(self) -> None:
-        """End the redirect before the daemon exits, unless systemd queues the queries for the next daemon."""
+        """Stop redirecting DNS queries before the daemon exits, unless systemd queues them meanwhile."""
         if self._udp is not None:
             self._udp.stop()
         if self.waits and not self._cluster.left.is_set():

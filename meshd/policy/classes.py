@@ -29,7 +29,7 @@ _BY_ADDRESS = (Form.ANY, Form.OUTSIDE, Form.PREFIX)
 """The selectors that match by address, not by name or label: "*", ``outside`` and CIDRs."""
 
 _NOT_OUTSIDE = tuple(map(ipaddress.ip_network, ("224.0.0.0/4", "255.255.255.255", "fe80::/10", "ff00::/8")))
-"""Multicast, broadcast and link-local ranges. They reach local endpoints, so ``outside`` excludes them."""
+"""Multicast, broadcast and link-local ranges. They reach endpoints, so they never count as ``outside``."""
 
 _NUMBER = struct.Struct("!H2x")
 """Packs a TCP or UDP port as the last field of an nftables set key, so the other fields can be reused."""
@@ -238,7 +238,7 @@ class NetworkElements:
         self._sides_with.add(((side.way, each) for each in selectors - before), side)
 
     def _classify(self, key: Hashable) -> None:
-        """Put the addresses of an endpoint or service into the classes of the selectors that match them."""
+        """Put each address of an endpoint or service into its class: the group with the same rights."""
         addresses, targets = self._peers.get(key, ((), None))
         classes: dict[bytes, Class] = {}
         wanted: Elements = {}
