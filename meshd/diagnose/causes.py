@@ -315,6 +315,30 @@ def overlapping_subnet(
         yield place.fault("route", detail, *command, hint=hint)
 
 
+def captured_locally(
+    place: Place, route: Route, device: Device | None, underlay: Device | None
+) -> Iterator[Step]:
+    """Report a local subnet, such as a Docker bridge's, that captures the packets for an outside address.
+
+    ``device`` is the route's interface, and ``underlay`` is the host's interface to the other hosts.
+    """
+    if device is None or underlay is None or device.name == underlay.name or route.gateway:
+        return
+    if route.subnet_device == device.name and (route.neighbour == "failed" or not device.carrier):
+        to, name = route.destination, device.name
+        silence = f"{to} does not answer {Traffic.resolution(to).label} there"
+        detail = (
+            f"the likely cause is {place}'s route {_entry(route)} on {name}: that subnet overlaps {to}, so "
+            f"the packets go to {name} instead of {underlay.name}, "
+            f"and {silence if device.carrier else f'{name} has no carrier'}"
+        )
+        hint = (
+            f"give {name} another subnet, or delete it; "
+            f"if {to} does belong on {name}, check that machine and its link instead"
+        )
+        yield place.fault("route", detail, hint=hint)
+
+
 def past_bridge(
     place: Place, route: Route | None, bridge: Device | None, subnet: str, network: str
 ) -> Iterator[Step]:

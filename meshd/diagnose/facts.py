@@ -22,6 +22,8 @@ Answer = Literal["", "answered", "refused", "silent", "unreachable"]
 the sender has no route. "" means that there is no result.
 """
 
+LOSS_MIN = 2  # a single lost probe may be chance
+
 
 class Step(msgspec.Struct, frozen=True):
     """One step of the diagnosis.
@@ -264,6 +266,8 @@ class Path(msgspec.Struct, frozen=True):
     routed: bool = False  # the source's host is the gateway, as on overlay and bridge networks
     underlays: Mapping[str, Underlay] = {}  # by host id
     relayed: frozenset[str] = frozenset()  # the hosts that could be queried only through a third host
+    # (lost, sent) TCP connection attempts between the hosts, if a query failed because of partial loss.
+    connections_lost: tuple[int, int] | None = None
     inside: Mapping[str, Survey] = {}  # surveys of the containers that meshctl could enter, by endpoint id
     udp: bool = False
     # The (address, port) pairs to which the source's host DNATs the probes: a service's backends, or meshd's
@@ -292,6 +296,28 @@ class Path(msgspec.Struct, frozen=True):
     def told(self, end: End) -> bool:
         """Whether an end's host has answered."""
         return isinstance(self.facts.get(end.host), Facts)
+
+    def watched(self, end: End) -> bool:
+        """Whether an end's host delivered its packet trace. Without one, what arrived there is unknown.
+
+        A complete trace between two hosts is never empty, because it includes the daemons' own traffic.
+        """
+        return bool(self.of(end).seen)
+
+    def tunnel_losses(self) -> Iterator[tuple[End, End, int, int]]:
+        """Yield (sender, receiver, lost, sent) for each direction that loses some tunnel probes, not all."""
+        ends = (self.source, self.target)
+        for flow, (sender, receiver) in (("out", ends), ("back", ends[::-1])) if self.tunnelled else ():
+            sent = self.seen(sender, flow).counts.get("leaves", 0)
+            lost = sent - self.seen(receiver, flow).counts.get("arrives", 0)
+            if LOSS_MIN <= lost < sent:
+                yield sender, receiver, lost, sent
+
+    @property
+    def lossy(self) -> bool:
+        """Whether any series of small probes showed partial loss. Silence then proves no other fault."""
+        pings = self.reply is not None and self.reply.lossy
+        return pings or self.connections_lost is not None or any(self.tunnel_losses())
 
     @property
     def service(self) -> str:

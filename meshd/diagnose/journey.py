@@ -22,6 +22,7 @@ LOST = "last seen"
 """The name of the diagnosis step that says where the probes disappeared when the cause is unknown."""
 
 DNS_PORT = 53
+CLOSED_MIN = 6  # fewer lost datagrams than this do not show that a port is closed
 NOT_OUTPUT, NOT_INPUT = ("INPUT", "FORWARD", "PREROUTING"), ("OUTPUT", "FORWARD", "POSTROUTING")
 UNDERLAY = "its interface to the other hosts"
 SOURCE_NAT = ("snat", "masquerade")
@@ -130,6 +131,8 @@ class _Journey:
         if path.tunnelled:
             yield from self._through_tunnel()
             yield from causes.dropped(self.far, self.came, self.what, self.traffic)
+            if path.watched(self.sender) and path.told(self.receiver) and not path.watched(self.receiver):
+                yield _lost(self.near, f"{self.far} delivered no packet trace", "try again")
             if sent and f"port {self.receiver.id}" in self.there.devices:
                 if "port_in" not in self.came.stages:
                     yield from self._out_of_tunnel()
@@ -446,10 +449,11 @@ class _Journey:
             yield from causes.link_down(near, self.here.devices.get("underlay"), UNDERLAY)
             yield from causes.no_route(near, self.here.routes.get(route))
         elif route:
-            yield from self.underlay_faults(route, port)
-            if path.told(self.receiver):
-                yield from self._lost_between(traffic)
-        elif path.told(self.receiver):
+            if path.watched(self.receiver) or not path.told(self.receiver):
+                yield from self.underlay_faults(route, port)
+            if path.watched(self.receiver):
+                yield from self._lost_between(traffic, left.counts.get("leaves", 0))
+        elif path.watched(self.receiver):
             yield from causes.traffic_control(near, [self.here.devices.get("tunnel")], what)
             detail = f"{what} enter the WireGuard tunnel on {near} and do not come out of it on {far}"
             yield _lost(near, detail, "on both hosts, check the tunnel's peers and handshakes: wg show")
@@ -532,8 +536,8 @@ class _Journey:
                 f"check with `ip link` on {far}; if it lacks that MAC, {remedy}",
             )
 
-    def _lost_between(self, traffic: Traffic) -> Iterator[Step]:
-        """Explain packets that left one host and did not reach the other one's firewall."""
+    def _lost_between(self, traffic: Traffic, sent: int) -> Iterator[Step]:
+        """Explain ``sent`` packets (0 if not counted) that left one host and did not reach the other."""
         near, far, port = self.near, self.far, traffic.label
         device, route = self.there.devices.get("underlay"), self.here.routes.get("tunnel")
         yield from causes.traffic_control(far, [device], port)
@@ -546,6 +550,12 @@ class _Journey:
             )
         detail = f"{port} from {near} to {far} is lost on the way"
         remedy = f"open {port} in the firewalls between the two hosts, in both directions"
+        if self.path.lossy:
+            yield _lost(near, detail)
+            return
+        if 0 < sent < CLOSED_MIN:
+            detail += f" (only {sent} sent, so either the port is closed or the network loses packets)"
+            remedy = f"try again; if the result is the same, {remedy}"
         if suspects := causes.suspects([(near, self.here.devices.get("underlay")), (far, device)]):
             detail += f", or dropped or diverted by {' or '.join(suspects)}"
             remedy = f"check {' and '.join(suspects)}; otherwise {remedy}"
@@ -645,6 +655,7 @@ class _Journey:
             if not self.path.port:
                 yield from causes.ignores_pings(near, self.here, target)
             return
+        yield from causes.captured_locally(near, route, uplink, self.here.devices.get("underlay"))
         yield from causes.no_carrier(near, uplink)
         yield from causes.traffic_control(near, [uplink], what)
         yield from causes.misrouted(near, route)

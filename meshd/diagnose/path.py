@@ -21,7 +21,6 @@ from meshd.plan.tunnel import ENABLE_IPV6
 AWAY = ("left", "forgotten")
 # Starts each message about a missing accept rule that meshd needs in another program's firewall.
 ACCEPTS = "nft accepts "
-LOSS_MIN = 2  # a single lost probe may be chance
 RULED_OUT = {
     "interface": "the containers' interfaces",
     "record": "the hosts' records",
@@ -86,9 +85,11 @@ def judge_hosts(path: Path, rtt_ms: float | None, *, endpoint: bool) -> Verdict:
             steps.append(Step(f"UDP {path.vxlan_port}", "unknown", why))
         steps += [*_interface(path, path.target), *_service(path)] if endpoint else []
         steps += _silent_daemons(path, "wrong")
-        steps += _unexplained(path, steps)
+        steps += _untested(path) or _unexplained(path, steps)
     here, there = path.source.host_name, path.target.host_name
     fine = f"{here} and {there} reach each other"
+    if not path.tunnelled:
+        fine += " on the gossip port; no tunnel was tested"
     if endpoint:
         answers = path.of(path.target).answer == "answered"
         fine = (
@@ -346,22 +347,20 @@ def _tunnel_probes(path: Path) -> Iterator[Step]:
 
 def _loss(path: Path) -> Iterator[Step]:
     """Find where packets are dropped on a path with partial loss."""
-    if path.reply is not None and not path.reply.lossy:
+    if not path.lossy:
         return
     ends = (path.source, path.target)
-    between = []
-    for flow, (sender, receiver) in (("out", ends), ("back", ends[::-1])) if path.tunnelled else ():
-        sent = path.seen(sender, flow).counts.get("leaves", 0)
-        lost = sent - path.seen(receiver, flow).counts.get("arrives", 0)
-        if LOSS_MIN <= lost < sent:
-            what = (
-                f"the network from {sender.host_name} to {receiver.host_name} "
-                f"loses {lost} of {sent} tunnel packets"
-            )
-            remedy = "look for congestion, a rate limit or a faulty link between the two hosts"
-            between.append(Step("loss", "wrong", what, "", remedy))
-    if path.reply is None and not between:
-        return
+    losses = [
+        f"the network from {sender.host_name} to {receiver.host_name} loses {lost} of {sent} tunnel packets"
+        for sender, receiver, lost, sent in path.tunnel_losses()
+    ]
+    if path.connections_lost is not None:
+        lost, sent = path.connections_lost
+        losses.append(
+            f"the network between {ends[0].host_name} and {ends[1].host_name} loses packets: "
+            f"{lost} of {sent} connection attempts got no answer"
+        )
+    remedy = "look for congestion, a rate limit or a faulty link between the two hosts"
     for end in ends:
         devices = path.survey(end).devices.items()
         used = [device for role, device in devices if path.tunnelled or role.startswith("port ")]
@@ -370,7 +369,7 @@ def _loss(path: Path) -> Iterator[Step]:
             yield from causes.traffic_control(
                 Place.of(end), path.inside[end.id].devices.values(), "packets", partial=True
             )
-    yield from between
+    yield from (Step("loss", "wrong", what, "", remedy) for what in losses)
 
 
 def _lost(lost: int, sent: int) -> str:
@@ -401,7 +400,7 @@ def _widths(path: Path) -> Iterator[Step]:
         yield from causes.wrong_route_mtu(Place(end.host_name), route, needed, path.network)
     for end, other in ((path.source, path.target), (path.target, path.source)):
         carried = path.of(end).carried
-        if not carried:
+        if not carried or (carried < needed and path.lossy):  # random loss makes the measurement too low
             continue
         way = f"the path from {end.host_name} to {other.host_name} carries {carried} bytes"
         if carried < needed:
@@ -566,6 +565,15 @@ def _reply(path: Path, steps: list[Step]) -> Iterator[Step]:
             if explained
             else _unknown(path, "reply", what, steps)
         )
+
+
+def _untested(path: Path) -> list[Step]:
+    """Return a warning for each host of a ping that answered, but whose packet trace is missing."""
+    ends = (path.source, path.target) if path.source.host != path.target.host else ()
+    what = "delivered no packet trace, so the UDP ports were not tested"
+    remedy = "try again; if the trace is missing again, check the path MTU and that host's meshd log"
+    missing = [end.host_name for end in ends if path.told(end) and not path.watched(end)]
+    return [Step("untested", "warn", f"{host} {what}", host, remedy) for host in missing]
 
 
 def _unexplained(path: Path, steps: list[Step]) -> list[Step]:

@@ -13,7 +13,7 @@ import trio
 
 from meshd import shell
 from meshd.diagnose.evidence import Question, decode
-from meshd.diagnose.facts import HexId, Silence
+from meshd.diagnose.facts import LOSS_MIN, HexId, Silence
 from meshd.errors import BadRequest, MeshdError
 from meshd.hosts import queries
 from meshd.kernel.firewall.packetwatch import PROBE_PORT
@@ -25,6 +25,8 @@ T = TypeVar("T")
 RELAY = "path-relay"
 CONNECT_S = 1.2  # connection timeout, long enough for TCP to retransmit a lost SYN once
 RELAYS_TRIED = 3
+# The connection attempts that measure packet loss. Each gives up before TCP would retransmit its SYN.
+ATTEMPTS, ATTEMPT_EVERY_S, ATTEMPT_S = 16, 0.02, 0.9
 
 
 class Relayed(msgspec.Struct, frozen=True):
@@ -45,6 +47,8 @@ class Hosts:
         """The hosts that do not answer, and are not asked again."""
         self.through: dict[str, HostId] = {}
         """For each host that cannot be reached directly: the host that relays queries to it."""
+        self.connections_lost: tuple[int, int] | None = None
+        """(lost, sent) connection attempts, if a query failed on a path with partial packet loss."""
 
     async def ask(
         self, name: str, asked: Question | Mapping[str, Question], shape: type[T], *, required: bool = False
@@ -61,6 +65,10 @@ class Hosts:
             try:
                 found[host] = await self._query(host, name, question, shape)
             except MeshdError as error:
+                direct = isinstance(error, queries.Unanswered) and host not in self.through
+                if direct and await self._loses_packets(host):
+                    self.silent[host] = Silence(error.what, "repair the packet loss, and try again")
+                    return
                 if not required:
                     return
                 closed = None if host in self.through else await _closed(self._cluster, bytes.fromhex(host))
@@ -78,6 +86,28 @@ class Hosts:
                 if host not in self.silent:
                     nursery.start_soon(one, host)
         return found
+
+    async def _loses_packets(self, host: str) -> bool:
+        """Try many connections to ``host``, and return whether several are lost while others are answered."""
+        address, lost = self._cluster.node.address_of(bytes.fromhex(host)), 0
+        if address is None:
+            return False
+
+        async def attempt() -> None:
+            nonlocal lost
+            try:
+                with suppress(ConnectionRefusedError), trio.fail_after(ATTEMPT_S):
+                    await _connect(address.host, address.port)
+            except (OSError, trio.TooSlowError):
+                lost += 1
+
+        async with trio.open_nursery() as nursery:
+            for _ in range(ATTEMPTS):
+                nursery.start_soon(attempt)
+                await trio.sleep(ATTEMPT_EVERY_S)
+        if LOSS_MIN <= lost < ATTEMPTS:
+            self.connections_lost = lost, ATTEMPTS
+        return self.connections_lost is not None
 
     async def _query(self, host: str, name: str, question: Question, shape: type[T]) -> T:
         if host not in self.through:
@@ -170,6 +200,8 @@ def _hung(cluster: Cluster, host: HostId) -> Silence:
     name = cluster.host_name(host)
     why = (
         f"{name} accepts TCP connections to meshd's port, but meshd does not answer: "
-        "it is frozen or overloaded, has another key, or is too old for queries"
+        "it may be frozen or overloaded, have another key or be too old for queries, "
+        "or the network may drop large packets"
     )
-    return Silence(why, f"on {name}: meshctl status; if that hangs, systemctl restart meshd", True)
+    remedy = f"check the path MTU, and on {name}: meshctl status; if that hangs, systemctl restart meshd"
+    return Silence(why, remedy, True)

@@ -17,6 +17,7 @@ from meshd.diagnose.path import judge, judge_hosts, judge_translated
 from meshd.dns.zone import DOMAIN
 from meshd.errors import BadRequest, Conflict, NotFound
 from meshd.model import EndpointId, HostId, Item, Network, NetworkId, text_first, text_id, text_ip, text_mac
+from meshd.monitor.prober import Prober
 from meshd.networks import networks
 from meshd.plan import names
 from meshd.plan.desired import BRIDGED_DRIVERS
@@ -188,31 +189,56 @@ async def ping(cluster: Cluster, request: PingRequest) -> Verdict:
     (host,) = hosts
     if host == cluster.me and endpoint is None:
         raise BadRequest(f"{request.to} is this host itself", "name another host, or an endpoint")
-    source, target, item = _between(cluster, host, endpoint)
-    path = await _with_facts(cluster, _path(cluster, source, target, item), item, search=True)
-    member = cluster.members.get(host)
-    rtt = member.rtt_s if member is not None and path.told(target) else None
-    return judge_hosts(path, None if rtt is None else round(rtt * 1000, 3), endpoint=endpoint is not None)
+    steps: list[Step] = []
+    for source, target, item in _between(cluster, host, endpoint):
+        path = await _with_facts(cluster, _path(cluster, source, target, item), item, search=True)
+        member = cluster.members.get(host)
+        rtt = member.rtt_s if member is not None and path.told(target) else None
+        found = judge_hosts(
+            path, None if rtt is None else round(rtt * 1000, 3), endpoint=endpoint is not None
+        )
+        steps += [step for step in found.steps if step not in steps]
+        if not found.ok:
+            return msgspec.structs.replace(found, steps=steps)
+    for encrypted in sorted(_broken(cluster, host)):
+        name = cluster.host_name(host)
+        what = f"the path monitor reports that {'WireGuard' if encrypted else 'VXLAN'} with {name} is broken"
+        remedy = f"if meshctl status still says so in a minute: {shell.meshctl('ping', name)}"
+        steps.append(Step("monitor", "warn", what, remedy=remedy))
+    return msgspec.structs.replace(found, steps=steps)
 
 
-def _between(tables: Tables, host: HostId, endpoint: EndpointId | None) -> tuple[End, End, Item | None]:
-    """Choose the two ends of a ping to ``host``, and return them with their network's record, if any.
+def _broken(cluster: Cluster, host: HostId) -> set[bool]:
+    """Return the transports to ``host`` that the monitor finds broken: True is WireGuard, False is VXLAN."""
+    return {each.encrypted for each in cluster.part(Prober).outages() if host in (each.source, each.target)}
 
-    If both hosts have endpoints on one overlay, the ends are two of these, so that the tunnel is tested too.
+
+def _between(
+    cluster: Cluster, host: HostId, endpoint: EndpointId | None
+) -> list[tuple[End, End, Item | None]]:
+    """Choose the paths that a ping to ``host`` tests. Each is two ends and their network's record, if any.
+
+    If both hosts have endpoints on an overlay, the ends are two of these, so that the tunnel is tested too.
+    There is one path for each transport in use (VXLAN, WireGuard). A transport with an outage comes first.
     """
-    on = tables.endpoints
-    shared = on.networks_of(tables.me) & on.networks_of(host) if host != tables.me else set()
+    on = cluster.endpoints
+    shared = on.networks_of(cluster.me) & on.networks_of(host) if host != cluster.me else set()
     if endpoint is not None:
         shared &= {on[endpoint].network}
+    paths: dict[bool, tuple[End, End, Item | None]] = {}
     for network in sorted(shared):
-        facts = tables.networks.get(network)
-        if facts is not None and facts.driver == "overlay":
-            mine, theirs = (min(on.at(network, each)) for each in (tables.me, host))
-            return *_pair(tables, mine, endpoint or theirs), networks.by_id(tables, network)
-    here = _host_end(tables, tables.me)
+        facts = cluster.networks.get(network)
+        if facts is not None and facts.driver == "overlay" and is_encrypted(facts) not in paths:
+            mine, theirs = (min(on.at(network, each)) for each in (cluster.me, host))
+            pair = _pair(cluster, mine, endpoint or theirs)
+            paths[is_encrypted(facts)] = *pair, networks.by_id(cluster, network)
+    if paths:
+        broken = _broken(cluster, host)
+        return [paths[each] for each in sorted(paths, key=lambda each: (each not in broken, each))]
+    here = _host_end(cluster, cluster.me)
     if endpoint is None:
-        return here, _host_end(tables, host), None
-    return here, end_of(tables, endpoint), networks.by_id(tables, on[endpoint].network)
+        return [(here, _host_end(cluster, host), None)]
+    return [(here, end_of(cluster, endpoint), networks.by_id(cluster, on[endpoint].network))]
 
 
 def _path(cluster: Cluster, source: End, target: End, item: Item | None) -> Path:
@@ -429,7 +455,9 @@ async def _with_facts(cluster: Cluster, path: Path, item: Item | None, *, search
     )
     hosts = relay.Hosts(cluster, [end.host for end in asked.ends if end.host])
     facts = await ask_all(hosts, asked, cluster.entropy(WATCH_ID_BYTES).hex() if search else "")
-    return msgspec.structs.replace(path, facts=facts, relayed=frozenset(hosts.through))
+    return msgspec.structs.replace(
+        path, facts=facts, relayed=frozenset(hosts.through), connections_lost=hosts.connections_lost
+    )
 
 
 async def ask_all(hosts: relay.Hosts, asked: evidence.Question, watch: str) -> dict[str, Facts | Silence]:

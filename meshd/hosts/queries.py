@@ -68,8 +68,8 @@ async def ask(cluster: Cluster, host: HostId, name: str, question: object, shape
                 replies = await cluster.streams.query(host, address, Query(name, body))
         except FAILURES:
             raise Unanswered(
-                f"host {called} does not answer at {address} over TCP, "
-                "or its meshd version does not support queries"
+                f"host {called} does not answer at {address} over TCP: the network may block or lose "
+                "packets, or meshd there may be down or too old for queries"
             ) from None
     if error := replies[-1].error:
         raise Unavailable(f"host {called}: {error}")

@@ -22,7 +22,13 @@ from meshctl.table import table
 DNS_NAME = re.compile(r"(?=.{1,253}$)([\w-]{1,63}\.)+[\w-]{1,63}", re.ASCII)
 STATES = {"ok": "ok", "wrong": "WRONG", "unknown": "?", "warn": "WARNING"}
 # How a warning of each step limits a path that otherwise works.
-LIMITS = {"name": "not by that name", "IPv6": "not over IPv6"}
+LIMITS = {
+    "name": "not by that name",
+    "IPv6": "not over IPv6",
+    "tc": "a tc qdisc may slow the traffic down",
+    "untested": "the UDP ports were not tested",
+    "monitor": "the path monitor reports an outage",
+}
 
 
 @click.command()
@@ -170,7 +176,7 @@ def _lines(found: dict[str, Any]) -> Iterator[str]:
         LIMITS[step["step"]] for step in found["steps"] if step["state"] == "warn" and step["step"] in LIMITS
     ]
     if found["ok"] and limits:
-        yield f"partly: {found['verdict']}, but {' and '.join(limits)}"
+        yield f"partly: {found['verdict']}, but {' and '.join(dict.fromkeys(limits))}"
     else:
         yield f"{'fine' if found['ok'] else 'wrong'}: {found['verdict']}"
     if found["remedy"]:

@@ -403,10 +403,22 @@ def test_an_answer_that_says_nothing_of_large_packets_is_a_proof():
     ("path", "endpoint", "steps"),
     [
         (replace(PATH, source=replace(WEB, host_state="left")), True, ["member: wrong host1"]),
-        (replace(PATH, facts={"h1": Facts(), "h2": Silence("off")}), False, ["daemon: wrong host2"]),
+        (
+            replace(PATH, facts={"h1": Facts(), "h2": Silence("off")}),
+            False,
+            ["daemon: wrong host2", "untested: warn host1"],
+        ),
         (replace(PATH, facts={"h1": Facts(seen={"gossip_out": NOT_SENT})}), False, ["firewall: wrong host1"]),
-        (replace(PATH, facts={"h2": Facts(carried=1400)}), False, ["mtu: wrong host2"]),
-        (replace(PATH, facts={"h1": Facts(), "h2": Facts(answer="silent")}), False, []),
+        (
+            replace(PATH, facts={"h2": Facts(carried=1400)}),
+            False,
+            ["mtu: wrong host2", "untested: warn host2"],
+        ),
+        (
+            replace(PATH, facts={"h1": Facts(), "h2": Facts(answer="silent")}),
+            False,
+            ["untested: warn host1", "untested: warn host2"],
+        ),
         (replace(PATH, target=NEAR, facts={"h1": Facts(answer="silent")}), True, ["answer: wrong host1"]),
     ],
 )
@@ -449,3 +461,36 @@ def test_an_encrypted_tunnel_and_what_is_inside_are_followed_both_ways():
     assert [line for line in lines(judge(path)) if line.startswith("UDP")] == [
         "UDP 17947: ok host2", "UDP 4789: ok host2", "UDP 17947: wrong",
     ]  # fmt: skip
+
+
+def test_a_missing_packet_trace_is_no_evidence_of_a_closed_port():
+    narrow = judge_hosts(broken({"carried": 1400}, {"seen": {}}, reply=None), None, endpoint=False)
+    assert narrow.verdict == "the path from host1 to host2 carries 1400 bytes, and blue needs 1500"
+    assert (
+        "the cause is unknown: host2 delivered no packet trace" in judge(broken(there={"seen": {}})).verdict
+    )
+
+
+def test_measured_loss_is_not_blamed_on_a_closed_port():
+    here = seen(HERE, out=replace(LEFT, counts={"leaves": 32}))
+    there = seen(THERE, out=replace(CAME, counts={"arrives": 20}), gossip_out=Seen())
+    found = judge_hosts(broken(here, there, reply=None), None, endpoint=False)
+    assert found.verdict == "the network from host1 to host2 loses 12 of 32 tunnel packets"
+
+
+def test_a_few_lost_datagrams_do_not_prove_that_a_port_is_closed():
+    here, there = seen(HERE, gossip_out=replace(LEFT, counts={"leaves": 1})), seen(THERE, gossip_out=Seen())
+    found = judge_hosts(broken(here, there, reply=None), None, endpoint=False)
+    assert "either the port is closed or the network loses packets" in found.verdict
+
+
+@pytest.mark.parametrize(("name", "carrier"), [("br-1", True), ("br-1", False), ("eth0", True)])
+def test_unanswered_arp_on_another_local_device_is_blamed_on_its_route(name, carrier):
+    subnet = "192.0.2.0/24"
+    route = Route(
+        OUTSIDE.ip, "unicast", name, "", subnet, subnet=subnet, subnet_device=name, neighbour="failed"
+    )
+    survey = Survey({"underlay": Device("eth0"), "uplink": Device(name, carrier=carrier)}, {"out": route})
+    found = judge(broken({"survey": survey, **seen(HERE, out_bare=LEFT)}, target=OUTSIDE))
+    assert found.verdict.startswith(f"the likely cause is host1's route {subnet} on br-1") == (name == "br-1")
+    assert ("that machine is off" in found.verdict) == (name == "eth0")

@@ -1,5 +1,7 @@
 """Who is meant by the two ends of a path, and what networks forbid."""
 
+import itertools
+
 import pytest
 import trio
 from msgspec.structs import replace
@@ -9,7 +11,9 @@ from meshd.diagnose.facts import End, Facts, Reply, Seen
 from meshd.diagnose.trace import Ends, TraceRequest, ends, trace
 from meshd.endpoints.request import AttachRequest, Netns
 from meshd.errors import BadRequest, Conflict, NotFound, Unavailable
+from meshd.hosts.queries import Unanswered
 from meshd.model import Address, Forgotten, Rank
+from meshd.monitor.prober import Outage, Prober
 from meshd.networks.networks import create_network
 from meshd.plan import names
 from meshd.state.networks.request import NetworkRequest
@@ -17,6 +21,9 @@ from tests.support.cluster import BOOT
 from tests.support.trace_site import Site
 from tests.support.world import World, attach
 from tests.unit.diagnose.asking import ranked
+
+ONLY_TCP = {"control_in": Seen(frozenset({"arrives", "taken"}))}  # a packet trace that saw no probe
+NO_TUNNEL = "reach each other on the gossip port; no tunnel was tested"
 
 
 async def cluster():
@@ -152,6 +159,7 @@ async def test_both_hosts_watch_before_either_probes_and_then_tell_what_they_saw
     site.change(internal=internal)
     site.one.settings = replace(site.one.settings, vxlan=replace(site.one.settings.vxlan, port=4790))
     site.answers["host1", END] = {"out": Seen(frozenset({"sent", "leaves"}))}
+    site.answers["host2", END] = ONLY_TCP
     assert (await site.trace("db", 80, reply)).verdict == "UDP 4790 from host1 to host2 is lost on the way"
     assert [name for _, name in site.asked] == [BEGIN, BEGIN, LOOK, LOOK, END, END, EXAMINE, EXAMINE]
     asked = site.question
@@ -217,6 +225,7 @@ async def test_a_path_is_judged_by_the_tunnel_of_its_network(site, network, unkn
     site.answers = {
         ("host1", LOOK): Facts(carried=1400),
         ("host1", END): {"sealed_out": Seen(frozenset({"leaves"}))},
+        ("host2", END): ONLY_TCP,
     }
     assert [step.detail for step in (await site.trace("db")).steps if step.state == "wrong"] == wrong
 
@@ -225,8 +234,8 @@ async def test_a_path_is_judged_by_the_tunnel_of_its_network(site, network, unkn
     ("driver", "to", "between", "network", "verdict"),
     [
         ("overlay", "host2", ["web", "db"], "blue", "host1 and host2 reach each other"),
-        ("macvlan", "host2", ["host1", "host2"], None, "host1 and host2 reach each other"),
-        ("overlay", "host3", ["host1", "host3"], None, "host1 and host3 reach each other"),
+        ("macvlan", "host2", ["host1", "host2"], None, f"host1 and host2 {NO_TUNNEL}"),
+        ("overlay", "host3", ["host1", "host3"], None, f"host1 and host3 {NO_TUNNEL}"),
         ("overlay", "cache", ["web", "cache"], "blue", "nothing wrong was found up to cache"),
         ("overlay", "apart", ["host1", "apart"], "red", "nothing wrong was found up to apart"),
         ("overlay", "web", ["host1", "web"], "blue", "nothing wrong was found up to web"),
@@ -251,6 +260,7 @@ async def test_a_ping_tells_round_trip_width_and_the_other_hosts_port(site):
     site.answers = {
         ("host1", LOOK): Facts(carried=1500),
         ("host1", END): {"gossip_out": Seen(frozenset({"leaves"}))},
+        ("host2", END): ONLY_TCP,
     }
     found = await site.ping("host2")
     assert found.verdict == "UDP 7002 from host1 to host2 is lost on the way"
@@ -309,3 +319,32 @@ async def test_a_blocked_gossip_port_is_told_from_a_host_that_is_off(site, autoj
     site.answers["host2", BEGIN], site.tcp.connect = Unavailable("no answer"), connect
     found = await site.ping("host2")
     assert found.verdict.endswith("host2 seems to be up, and a firewall probably drops port 7002")
+
+
+@pytest.mark.parametrize("at", [BEGIN, LOOK, END])
+async def test_a_failed_query_on_a_lossy_path_is_reported_as_loss(site, autojump_clock, at):
+    attempts = itertools.count()
+
+    async def connect(_):
+        if next(attempts) % 2:
+            await trio.sleep_forever()
+
+    site.one.node.address_of = lambda _: Address("127.0.0.1", 7002)
+    site.answers["host1", LOOK] = Facts(carried=1200)
+    site.answers["host1", END] = {"gossip_out": Seen(frozenset({"leaves"}))}
+    site.answers["host2", at], site.tcp.connect = Unanswered("no answer"), connect
+    found = await site.ping("host2")
+    assert found.verdict.endswith("loses packets: 8 of 16 connection attempts got no answer")
+
+
+async def test_a_ping_tests_both_transports_and_starts_with_the_broken_one(site, monkeypatch):
+    secret = await create_network(site.one, NetworkRequest("secret"))
+    monkeypatch.setattr("meshd.diagnose.trace.is_encrypted", lambda network: network.name == "secret")
+    site.put("here", 1, site.one, network=secret.id)
+    site.put("there", 2, site.two, network=secret.id)
+    await site.ping("host2")
+    assert (site.asked.count(("host2", BEGIN)), site.question.network) == (2, secret.id.hex())
+    monkeypatch.setattr(Prober, "outages", lambda _: [Outage(site.two.me, site.one.me, True)])
+    found = await site.ping("host2")
+    assert site.question.network == site.blue.hex()
+    assert found.steps[-1].detail == "the path monitor reports that WireGuard with host2 is broken"

@@ -94,7 +94,9 @@ def test_a_warning_follows_the_verdict_and_does_not_fail_the_trace(daemon, meshc
     daemon.answers |= {"GET /v1/trace": (200, ENDS), "POST /v1/trace": (200, fine)}
     result = meshctl("trace", "web", "db")
     assert result.exit_code == 0
-    assert result.stdout.endswith("fine: web reaches db\nwarning: a rate limit\ndo: remove it\n")
+    assert result.stdout.endswith(
+        "partly: web reaches db, but a tc qdisc may slow the traffic down\nwarning: a rate limit\ndo: remove it\n"
+    )
 
 
 QUESTION = lookup.query("www.example")[12:]
