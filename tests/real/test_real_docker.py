@@ -528,7 +528,7 @@ def test_what_cannot_be_is_told_in_a_sentence(engines: list[Engine], new_network
         assert said.startswith("Error response from daemon: "), said
     assert "bad" not in one.well("network", "ls", "--format", "{{.Name}}").split()
     said = one.refused("run", "--rm", "--network", f"name={blue},driver-opt=colour=red", IMAGE, "true")
-    assert "driver-opt colour means nothing" in said
+    assert "driver-opt colour is not a meshd option" in said
     assert one.host.get("endpoints") == []
 
 
