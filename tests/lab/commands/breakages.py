@@ -181,7 +181,8 @@ ON_HOSTS = {
     ),
     "duplicate address": Breakage(
         "lan: ip address add 192.0.2.2/32 dev br0\n"
-        "host1: ip neigh replace 192.0.2.2 lladdr {lan_mac} dev eth0 nud reachable extern_learn",
+        # host2's next ARP request would overwrite a reachable entry. The kernel never updates a noarp entry.
+        "host1: ip neigh replace 192.0.2.2 lladdr {lan_mac} dev eth0 nud noarp extern_learn",
         "lan: ip address del 192.0.2.2/32 dev br0\nhost1: ip neigh del 192.0.2.2 dev eth0",
         "another machine uses the same address", command=False,
     ),
