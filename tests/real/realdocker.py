@@ -16,7 +16,7 @@ import sys
 import tarfile
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
@@ -227,16 +227,47 @@ class Engine:
         """Do what meshd-docker-names.socket does: start its program for each connection of the daemon's."""
         config = self.dir / "names.toml"
         config.write_text(f'[docker]\nsocket = "{self.socket}"\n')
-        path = self.host.dir / "run/docker-names.sock"
+        argv = [sys.executable, "-m", "meshd", "--config", str(config), "--docker-names"]
+        with self._activated("docker-names.sock", lambda peer: subprocess.Popen(argv, stdin=peer)):
+            yield
+
+    @contextmanager
+    def networks_are_synced(self) -> Iterator[None]:
+        """Turn on [docker] sync_networks for this engine, and do what meshd-docker-sync.socket does."""
+        host = self.host
+        argv = host.argv(
+            sys.executable, "-m", "meshd", "--config", str(host.dir / "etc/meshd.toml"), "--docker-sync"
+        )
+
+        def start(peer: socket.socket) -> subprocess.Popen[bytes]:
+            return subprocess.Popen(argv, env=host.environment(), stdin=peer, stdout=peer, stderr=peer)
+
+        def restart(*, sync: bool) -> None:
+            host.stop()
+            host.configure(docker={"socket": str(self.socket), "sync_networks": sync})
+            host.start()
+
+        with self._activated("docker-sync.sock", start):
+            restart(sync=True)
+            try:
+                yield
+            finally:
+                restart(sync=False)
+
+    @contextmanager
+    def _activated(
+        self, name: str, start: Callable[[socket.socket], subprocess.Popen[bytes]]
+    ) -> Iterator[None]:
+        """Listen on a socket in the daemon's run folder, and call ``start`` for each connection."""
+        path = self.host.dir / "run" / name
         programs: list[subprocess.Popen[bytes]] = []
 
         def serve() -> None:
             with suppress(OSError):  # closed
                 while True:
                     connection, _ = listener.accept()
-                    argv = [sys.executable, "-m", "meshd", "--config", str(config), "--docker-names"]
                     with connection:
-                        programs.append(subprocess.Popen(argv, stdin=connection))
+                        programs.append(start(connection))
 
         with socket.socket(socket.AF_UNIX) as listener:
             listener.bind(str(path))

@@ -1,5 +1,6 @@
 """meshctl docker create, rm and sync against a real engine."""
 
+import re
 from collections.abc import Iterator
 from subprocess import CompletedProcess
 
@@ -7,6 +8,7 @@ import pytest
 from realdocker import IMAGE, Engine
 
 from meshctl.lab.cluster import Lab
+from meshctl.lab.host import wait_for
 
 pytestmark = pytest.mark.long
 
@@ -75,6 +77,33 @@ def test_a_network_stays_while_a_stopped_container_needs_it(engine: Engine, has_
     )
     engine.well("network", "disconnect", "blue", "web")  # the hint
     assert docker(engine, "sync").stdout == "removed blue\n"
+
+
+def test_the_commands_printed_for_a_failed_sync_end_the_alarm(engine: Engine) -> None:
+    host = engine.host
+
+    def printed() -> list[str]:
+        return re.findall("Docker's networks .*blue: web;.* run: (.*)", host.meshctl("status").stdout)
+
+    def run(line: str) -> CompletedProcess[str]:
+        return host.run("env", f"DOCKER_HOST=unix://{engine.socket}", "sh", "-c", line)
+
+    engine.join("blue")
+    engine.well("create", "--name", "web", "--network", "blue", IMAGE)
+    host.json("network", "rm", "blue")
+    host.json("network", "create", "blue", "--subnet", "10.78.0.0/24")
+    with engine.networks_are_synced():
+        wait_for("the alarm", 60, printed)
+        (sync,) = printed()
+        (disconnect,) = re.findall("disconnect each one: (.*)", run(sync).stderr)
+        assert run(disconnect.replace("CONTAINER", "web")).returncode == 0
+        run(sync)  # its status does not count: the daemon's own retry may be replacing the network too
+        wait_for("the alarm to end", 90, lambda: "Docker's networks" not in host.meshctl("status").stdout)
+        engine.well("network", "connect", "blue", "web")
+        engine.well("start", "web")
+        address = engine.ip("web", "blue")
+        assert address.startswith("10.78.0.")
+        engine.well("run", "--rm", "--network", "blue", IMAGE, "ping", "-c", "1", "-w", "20", address)
 
 
 def test_sync_replaces_a_network_that_was_recreated_with_another_subnet(engine: Engine) -> None:

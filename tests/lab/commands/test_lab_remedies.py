@@ -4,8 +4,9 @@ Remedies that need a special setting are executed beside the tests of that setti
 
 * ethtool: networks/test_lab_kinds.py
 * the conntrack limit: test_lab_conntrack_full.py
-* routes and bridge ports: test_lab_diagnosis.py
+* routes, bridge ports and IPv6 for WireGuard: test_lab_diagnosis.py
 * `meshctl detach`, `key trust` and `join`: cluster/test_lab_expulsion.py
+* `meshctl docker sync`: tests/real/test_real_docker_networks.py
 * firewalld, ufw and nft: tests/real/test_real_firewalls.py
 * `meshctl service update`: tests/real/test_real_docker_services.py
 * systemctl: tests/real/test_real_remedies.py
@@ -22,9 +23,12 @@ import pytest
 from meshctl.lab import wires
 from meshctl.lab.cluster import Lab
 from meshctl.lab.host import wait_for
+from meshctl.lab.ping import ping
+from tests.lab import wireguard
 from tests.lab.commands.breakages import nft
 from tests.lab.commands.site import Site
 from tests.lab.labtools import reinstall
+from tests.support.sockets import socket_in
 
 pytestmark = pytest.mark.long
 
@@ -178,6 +182,33 @@ def test_a_blocked_gossip_port_is_told_from_a_host_that_is_off(site, attach):
     wait_for("the new endpoint is reached", NOTICED_S, lambda: site.flows(f"web {new.v4}"))
 
 
+def test_encrypted_traffic_flows_once_the_printed_setting_has_a_free_port(lab2, new_network, attach):
+    one, two = lab2.hosts
+    taken, free = 17950, 17951
+
+    def restart_with(table, key, value):  # a lab's hosts have no systemd
+        two.stop()
+        two.configure(**{table: {key: value}})
+        two.start()
+
+    def flows():
+        return ping(here.ns, there.v4).received > 0
+
+    with wireguard.on_hosts(one, two), socket_in(two.ns, two.address, "udp") as other_program:
+        network = new_network("--encrypted")
+        here, there = attach(one, network), attach(two, network)
+        wait_for("the path works", NOTICED_S, flows)
+        other_program.bind(("", taken))
+        restart_with("wireguard", "port", taken)
+        setting = printed(two, r"is using the UDP port: set another (.*), then systemctl restart meshd")
+        assert not flows()
+        restart_with(*re.fullmatch(r"\[(\w+)\] (\w+)", setting).groups(), free)
+        wait_for("traffic flows", NOTICED_S, flows)
+        wait_for(
+            "the alarm ends", NOTICED_S, lambda: "encrypted networks" not in two.meshctl("status").stdout
+        )
+
+
 def test_a_network_with_the_printed_mtu_carries_full_size_packets(own_site):
     site, (one, two, _) = own_site, own_site.lab.hosts
     site.run("lan: ip link set p2 mtu 1400", check=True)
@@ -194,8 +225,8 @@ def test_a_network_with_the_printed_mtu_carries_full_size_packets(own_site):
         name: host.json("attach", "narrow", "--netns", f"/run/netns/{site.enter[name][-1]}")
         for name, host in ends.items()
     }
-    ping = f"ping -M do -s {int(flags.split()[1]) - 28} -c 1 -W 1 {made['db']['ips'][0].partition('/')[0]}"
-    wait_for("traffic flows", NOTICED_S, lambda: not site.shell("web", ping).returncode)
+    probe = f"ping -M do -s {int(flags.split()[1]) - 28} -c 1 -W 1 {made['db']['ips'][0].partition('/')[0]}"
+    wait_for("traffic flows", NOTICED_S, lambda: not site.shell("web", probe).returncode)
     wait_for("the warning ends", NOTICED_S, lambda: "carries" not in one.meshctl("status").stdout)
 
 
