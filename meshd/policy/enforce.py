@@ -113,7 +113,7 @@ class Enforcer:
             lost = LOST(
                 f"the policy records of {shown} are lost: running endpoints keep the rules that they had, "
                 "but new ones are not isolated",
-                "isolate the network again, or run meshctl apply",
+                "create the network's rules again, and then isolate it again",
             )
         if cluster.now() - self._full_at < FULL_SHOWN_S:
             full = FULL(
