@@ -12,6 +12,7 @@ import trio
 
 from meshd import shell
 from meshd.alarms import Alarm, AlarmKind
+from meshd.config import DockerSettings
 from meshd.docker import synccommand
 from meshd.errors import MeshdError
 from meshd.runtime.cluster import Cluster
@@ -65,17 +66,18 @@ class NetworkSync:
     async def _sync(self) -> None:
         try:
             with trio.fail_after(ANSWER_S):
-                alarm = _problem(await self._output())
+                reason = _problem(await self._output())
         except trio.TooSlowError:
-            alarm = _alarm(f"Docker did not answer within {ANSWER_S:g} s")
+            reason = f"Docker did not answer within {ANSWER_S:g} s"
         except (OSError, trio.BrokenResourceError, MeshdError) as error:
-            alarm = _alarm(str(error))
+            reason = str(error)
         finally:
             self._running = False
-        self._cluster.alarms.update(OUT_OF_STEP, alarm)
-        if alarm is None:
+        if reason is None:
+            self._cluster.alarms.clear(OUT_OF_STEP)
             self._retry_s = RETRY_S[0]
         else:
+            self._cluster.alarms.report(_alarm(reason, self._cluster.settings.docker.socket))
             self._due = min(self._due, self._cluster.now() + self._retry_s)
             self._retry_s = min(2 * self._retry_s, RETRY_S[1])
         self.start_if_due()  # a network may have changed meanwhile
@@ -97,18 +99,19 @@ class NetworkSync:
         return output
 
 
-def _problem(output: bytes) -> Alarm | None:
-    """Return an alarm if the output of `meshctl docker sync` shows a failure, otherwise None."""
+def _problem(output: bytes) -> str | None:
+    """Return the reason if the output of `meshctl docker sync` shows a failure, otherwise None."""
     lines = output.decode(errors="replace").splitlines()
     errors = [line.removeprefix("error: ") for line in lines if line.startswith("error: ")]
     if errors:
-        return _alarm(errors[0] + (f" (and {len(errors) - 1} more)" if errors[1:] else ""))
+        return errors[0] + (f" (and {len(errors) - 1} more)" if errors[1:] else "")
     # The command prints its JSON result only if it ran to the end.
     if any(line.startswith("{") for line in lines):
         return None
-    return _alarm(lines[-1] if lines else "the command ended without a result")
+    return lines[-1] if lines else "the command ended without a result"
 
 
-def _alarm(reason: str) -> Alarm:
+def _alarm(reason: str, socket: str) -> Alarm:
+    engine = () if socket == DockerSettings().socket else ("--host", f"unix://{socket}")
     summary = f"Docker's networks do not match the cluster's: {reason}"
-    return OUT_OF_STEP(summary, "for details, run", remedy=shell.meshctl("docker", "sync"))
+    return OUT_OF_STEP(summary, "for details, run", remedy=shell.meshctl("docker", "sync", *engine))

@@ -79,6 +79,7 @@ def test_a_network_stays_while_a_stopped_container_needs_it(engine: Engine, has_
     assert docker(engine, "sync").stdout == "removed blue\n"
 
 
+@pytest.mark.remedy("docker-sync")
 def test_the_commands_printed_for_a_failed_sync_end_the_alarm(engine: Engine) -> None:
     host = engine.host
 
@@ -86,7 +87,7 @@ def test_the_commands_printed_for_a_failed_sync_end_the_alarm(engine: Engine) ->
         return re.findall("Docker's networks .*blue: web;.* run: (.*)", host.meshctl("status").stdout)
 
     def run(line: str) -> CompletedProcess[str]:
-        return host.run("env", f"DOCKER_HOST=unix://{engine.socket}", "sh", "-c", line)
+        return host.run("sh", "-c", line)
 
     engine.join("blue")
     engine.well("create", "--name", "web", "--network", "blue", IMAGE)
@@ -104,6 +105,19 @@ def test_the_commands_printed_for_a_failed_sync_end_the_alarm(engine: Engine) ->
         address = engine.ip("web", "blue")
         assert address.startswith("10.78.0.")
         engine.well("run", "--rm", "--network", "blue", IMAGE, "ping", "-c", "1", "-w", "20", address)
+
+
+def test_the_printed_command_removes_another_network_of_that_name_from_the_same_engine(
+    engine: Engine,
+) -> None:
+    engine.well("network", "create", "blue")
+    (remove,) = re.findall("hint: (.*), or choose another name", docker(engine, "create", "blue").stderr)
+    assert engine.host.run("sh", "-c", remove).returncode == 0
+    engine.join("blue")
+    engine.run("web", "blue")
+    engine.well(
+        "run", "--rm", "--network", "blue", IMAGE, "ping", "-c", "1", "-w", "20", engine.ip("web", "blue")
+    )
 
 
 def test_sync_replaces_a_network_that_was_recreated_with_another_subnet(engine: Engine) -> None:

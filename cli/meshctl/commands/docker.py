@@ -130,7 +130,7 @@ def _create(found: dict[str, Any], host: str | None, name: str | None) -> dict[s
     done = _run(command)
     network_id = done.stdout.strip()
     if done.returncode and "already exists" in done.stderr:
-        network_id = _existing(command, found)
+        network_id = _existing(host, command[-1], found)
         note(f"Docker already has network {found['name']}, as {command[-1]}")
     elif done.returncode:
         raise _failed(done)
@@ -143,9 +143,10 @@ def _remove(network: dict[str, Any], host: str | None) -> None:
     # For a container that never ran, Docker stores only the network's name. So filter by both name and id.
     filters = [f"--filter=network={each}" for each in (name, network["Id"])]
     if users := _docker(host, "ps", "--all", "--format={{.Names}}", *filters).split():
+        disconnect = shlex.join(_argv(host, "network", "disconnect", name, "CONTAINER"))
         raise Failed(
             f"containers use Docker's network {name}: {', '.join(users)}; it was not removed",
-            f"remove them, or disconnect each one: docker network disconnect {shlex.quote(name)} CONTAINER",
+            f"remove them, or disconnect each one: {disconnect}",
         )
     _docker(host, "network", "rm", network["Id"])
 
@@ -184,9 +185,14 @@ def _is_obsolete(client: Client, network: dict[str, Any]) -> bool:
     )
 
 
+def _argv(host: str | None, *args: str) -> list[str]:
+    """Return a docker command for the engine at ``host``, or for the default engine."""
+    return ["docker", *(["--host", host] if host else []), *args]
+
+
 def _docker(host: str | None, *args: str) -> str:
     """Run docker and return its output. Raises Failed."""
-    done = _run(["docker", *(["--host", host] if host else []), *args])
+    done = _run(_argv(host, *args))
     if done.returncode:
         raise _failed(done)
     return done.stdout
@@ -201,13 +207,12 @@ def _run(command: list[str]) -> subprocess.CompletedProcess[str]:
         ) from None
 
 
-def _existing(command: list[str], found: dict[str, Any]) -> str:
-    """Return the id of the Docker network that already has the name that ``command`` tried to create.
+def _existing(host: str | None, name: str, found: dict[str, Any]) -> str:
+    """Return the id of the Docker network ``name``.
 
-    Raises Failed if its settings differ from those in ``command``.
+    Raises Failed if its settings differ from those of the cluster's network ``found``.
     """
-    name = command[-1]
-    done = _run([*command[: command.index("create")], "inspect", name])
+    done = _run(_argv(host, "network", "inspect", name))
     try:
         (present,) = json.loads(done.stdout)
         options = present.get("Options") or {}
@@ -229,7 +234,7 @@ def _existing(command: list[str], found: dict[str, Any]) -> str:
     if differing:
         raise Failed(
             f"Docker has a different network named {name}: {'; '.join(differing)}; nothing was changed",
-            f"docker network rm {shlex.quote(name)}, or choose another name with --name",
+            f"{shlex.join(_argv(host, 'network', 'rm', name))}, or choose another name with --name",
         )
     return str(present["Id"])
 
@@ -247,7 +252,7 @@ def command_line(found: dict[str, Any], host: str | None, name: str | None) -> l
         what = f"Docker has a built-in network named {name or network}; nothing was created"
         raise Failed(what, f"choose another name for it in Docker: --name {shlex.quote(f'meshd-{network}')}")
     option = f"network={network}"
-    command = ["docker", *(["--host", host] if host else []), "network", "create"]
+    command = _argv(host, "network", "create")
     command += ["--driver", "meshd", "--ipam-driver", "meshd", "--ipam-opt", option, "--opt", option]
     for cidr, gateway in zip(found["subnets"], found["gateways"], strict=True):
         command += ["--subnet", cidr, "--gateway", gateway]

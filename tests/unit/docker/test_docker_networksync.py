@@ -78,6 +78,7 @@ async def test_a_failure_is_an_alarm_and_is_retried_ever_later(site, output, rea
     site.output = output
     assert [await site.after(seconds) for seconds in (0, 5, 5, 5)] == [1, 2, 2, 3]
     assert reason in site.host.alarms["docker-sync"]
+    assert site.host.alarms["docker-sync"].endswith("run: meshctl docker sync")
     site.output = DONE
     await site.after(60)
     assert "docker-sync" not in site.host.alarms
@@ -102,3 +103,4 @@ async def test_without_the_units_socket_the_daemon_runs_the_meshctl_beside_it(tm
         host.part(networksync.NetworkSync).start_if_due()
     asked = f"--socket {tmp_path}/api.sock -o json docker sync --host unix://{tmp_path}/docker.sock"
     assert asked in host.alarms["docker-sync"]
+    assert host.alarms["docker-sync"].endswith(f"run: meshctl docker sync --host unix://{docker.socket}")
