@@ -9,7 +9,9 @@ CreateEndpoint request shows whether any are set.
 import structlog
 
 from meshd.alarms import AlarmKind
+from meshd.dns.server import Resolver
 from meshd.model import EndpointId
+from meshd.plan.names import NAME_SERVERS
 from meshd.runtime.cluster import Cluster
 
 log = structlog.get_logger("meshd.docker")
@@ -17,10 +19,6 @@ log = structlog.get_logger("meshd.docker")
 FIRST_AFFECTED = 28
 ALARM = AlarmKind("docker-dns", check="names")
 WILL_FAIL = "container will not be able to resolve the cluster's names"
-REMEDY = (
-    'add "dns": ["RESOLVER"] to /etc/docker/daemon.json and restart Docker, '
-    "or use docker run --dns RESOLVER; RESOLVER is a name server of this host"
-)
 
 
 class DnsWarning:
@@ -34,8 +32,12 @@ class DnsWarning:
         self._logged: dict[EndpointId, bool] = {}
 
     def docker_is(self, version: int) -> None:
-        """Record Docker's major version, or a lower bound inferred from the fields of a driver call."""
+        """Record Docker's major version, as the engine reports it."""
         self._version = version
+
+    def docker_is_at_least(self, version: int) -> None:
+        """Record a lower bound of Docker's major version, inferred from the fields of a driver call."""
+        self._version = max(self._version, version)
 
     def inherits_resolvers(self, endpoint: EndpointId) -> None:
         """Note an endpoint whose container has no resolvers of its own."""
@@ -48,14 +50,20 @@ class DnsWarning:
         if self._version < FIRST_AFFECTED or not self._logged:
             self._cluster.alarms.clear(ALARM)
             return
+        # Prefer a resolver of the site, because it still answers while meshd is down.
+        resolver = [*self._cluster.part(Resolver).redirected, *NAME_SERVERS][0]
+        hint = (
+            f'add "dns": ["{resolver}"] to /etc/docker/daemon.json and restart Docker, '
+            f"or recreate the containers with --dns {resolver}"
+        )
         for id_, logged in self._logged.items():
             if not logged:
-                log.warning(WILL_FAIL, container=endpoints[id_].name, hint=REMEDY)
+                log.warning(WILL_FAIL, container=endpoints[id_].name, hint=hint)
                 self._logged[id_] = True
         self._cluster.alarms.report(
             ALARM(
                 "some Docker containers cannot resolve the names of other hosts' containers, because Docker "
                 f"{FIRST_AFFECTED} and later send their DNS queries from the host",
-                REMEDY,
+                hint,
             )
         )

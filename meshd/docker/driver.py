@@ -77,7 +77,7 @@ async def create_network(cluster: Cluster, ask: cnm.CreateNetwork) -> None:
     """Map a new Docker network permanently to a meshd network."""
     await docker.bind(cluster, _wanted(ask))
     if cnm.IPV4 in (ask.Options or {}):
-        cluster.part(ContainerNames).dns_warning.docker_is(28)
+        cluster.part(ContainerNames).dns_warning.docker_is_at_least(28)
 
 
 def _wanted(ask: cnm.CreateNetwork) -> CreateArguments:

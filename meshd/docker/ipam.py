@@ -161,7 +161,7 @@ def _container_name(cluster: Cluster, ask: cnm.RequestAddress) -> str:
     name = (ask.Options or {}).get(cnm.CONTAINER_NAME)
     if not isinstance(name, str):
         return ""
-    cluster.part(ContainerNames).dns_warning.docker_is(29)
+    cluster.part(ContainerNames).dns_warning.docker_is_at_least(29)
     return name if NAME.fullmatch(name) else ""
 
 

@@ -232,6 +232,13 @@ class Engine:
             yield
 
     @contextmanager
+    def claims_version(self, major: int) -> Iterator[None]:
+        """Take the place of meshd-docker-names.socket, and tell the daemon only that Docker has this version."""
+        argv = ["echo", json.dumps([{"endpoint": "", "docker": major}])]
+        with self._activated("docker-names.sock", lambda peer: subprocess.Popen(argv, stdout=peer)):
+            yield
+
+    @contextmanager
     def networks_are_synced(self) -> Iterator[None]:
         """Turn on [docker] sync_networks for this engine, and do what meshd-docker-sync.socket does."""
         host = self.host

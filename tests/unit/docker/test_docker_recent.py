@@ -62,6 +62,19 @@ async def test_on_a_network_of_an_earlier_docker_the_engines_version_decides(ver
     assert (ALARM.code in engine.cluster.alarms) == warned
 
 
+async def test_a_lower_bound_only_raises_the_version_but_the_engine_may_report_a_downgrade():
+    engine = await site()
+    await engine.run()
+    warning = engine.cluster.part(ContainerNames).dns_warning
+    warning.docker_is(28)
+    warning.docker_is_at_least(20)
+    warning.review()
+    assert engine.cluster.alarms[ALARM.code].endswith("--dns 169.254.53.53"), "the host has no resolver"
+    warning.docker_is(27)
+    warning.review()
+    assert ALARM.code not in engine.cluster.alarms
+
+
 async def test_an_interface_name_is_refused_since_docker_would_not_apply_it():
     engine = await site()
     assert "interface_name" in (await engine.run(**{cnm.IFNAME: "lan0"}))["Err"]
