@@ -67,9 +67,11 @@ class Describer:
                 continue
             if service is not None and called.health != Health.STOPPING:
                 cluster.part(Declared).declare(id_, service)
+        # A problem can end while the container runs, for example when it is connected to another network.
+        self._problems = {id_: text for id_, text in self._problems.items() if id_ not in found}
         if problems:
             self._problems |= dict.fromkeys(found, problems[0])
-            self.review()
+        self.review()
 
     def review(self) -> None:
         """Raise the docker-labels alarm if a running container has an unusable label, or else clear it."""

@@ -82,6 +82,7 @@ def test_a_caller_beside_a_replica_gets_the_services_address_as_the_manual_says(
     here.host.json("service", "rm", "web")
 
 
+@pytest.mark.remedy("service-label")
 def test_the_command_that_status_prints_applies_a_label_to_an_existing_service(pair):
     here, _ = pair
     here.host.json("service", "create", "blue", "shop", "--port", "81", "--publish", "8081:81")
@@ -101,3 +102,57 @@ def test_the_command_that_status_prints_applies_a_label_to_an_existing_service(p
     wait_for("the published port answers", SETTLE_S, lambda: here.host.run(*fetch).stdout == "hello\n")
     here.well("rm", "-f", "shop1")
     here.host.json("service", "rm", "shop")
+
+
+SERVER = ("sh", "-c", "echo hello >/tmp/index.html; httpd -f -p 8000 -h /tmp")
+GOOD_LABEL = "meshd.service=cart 80:8000 publish=8090:80"
+
+
+def complaints(engine):
+    return [line for line in engine.host.meshctl("status").stdout.splitlines() if "container cart1" in line]
+
+
+def cart_answers(engine):
+    """Wait until the complaint about the container cart1 has ended and its service answers, then remove both."""
+    wait_for("the warning ends", SETTLE_S, lambda: not complaints(engine))
+    fetch = ("curl", "-sm", "2", f"{engine.host.address}:8090")
+    wait_for("the published port answers", SETTLE_S, lambda: engine.host.run(*fetch).stdout == "hello\n")
+    engine.well("rm", "-f", "cart1")
+    engine.host.json("service", "rm", "cart")
+
+
+@pytest.mark.remedy("docker-labels", "service-label")
+@pytest.mark.parametrize(
+    ("mistake", "advice"),
+    [
+        (
+            ("service", "servce"),
+            "meshd reads meshd.service and meshd.label.KEY; correct the label and recreate",
+        ),
+        (("publish", "expose"), "[publish=HOST_PORT:PORT]"),
+        (("8090", "8091"), "published by service blue/old; nothing was changed; choose another host port"),
+    ],
+    ids=["unknown label", "unknown word", "port in use"],
+)
+def test_a_container_that_is_recreated_with_the_corrected_label_gets_its_service(pair, mistake, advice):
+    here, _ = pair
+    here.host.json("service", "create", "blue", "old", "--port", "81", "--publish", "8091:81")
+    here.run("cart1", "blue", "--label", GOOD_LABEL.replace(*mistake), command=SERVER)
+    wait_for("status reports the label", SETTLE_S, lambda: complaints(here))
+    assert advice in complaints(here)[0]
+    here.well("rm", "-f", "cart1")
+    here.run("cart1", "blue", "--label", GOOD_LABEL, command=SERVER)
+    cart_answers(here)
+    here.host.json("service", "rm", "old")
+
+
+@pytest.mark.remedy("docker-labels")
+def test_a_container_that_is_connected_to_the_network_in_its_label_gets_its_service(pair):
+    here, _ = pair
+    here.host.json("network", "create", "red")
+    here.join("red")
+    here.run("cart1", "red", "--label", f"{GOOD_LABEL} network=blue", command=SERVER)
+    wait_for("status reports the label", SETTLE_S, lambda: complaints(here))
+    assert "not on network blue (connect the container to that network)" in complaints(here)[0]
+    here.well("network", "connect", "blue", "cart1")
+    cart_answers(here)

@@ -80,6 +80,14 @@ async def test_a_label_without_effect_is_reported_while_its_container_runs(host,
     assert not host.alarms.is_active(BAD_LABEL)
 
 
+async def test_the_report_of_a_label_ends_with_its_problem(host):
+    container = await Container.on(host, "front")
+    await container.has(None)
+    assert host.alarms.is_active(BAD_LABEL)
+    await container.has({})
+    assert not host.alarms.is_active(BAD_LABEL)
+
+
 async def test_a_stopping_container_stays_out_whatever_its_health_check_says(host):
     container = await Container.on(host, "front")
     for told, kept in (("starting",) * 2, ("healthy",) * 2, ("stopping",) * 2, ("healthy", "stopping")):
