@@ -212,7 +212,9 @@ def _docker(cluster: Cluster, passed: PassedSockets, watchdog: Watchdog) -> Dock
         return None
 
     def troubled(why: str) -> None:
-        cluster.alarms.update(NO_DOCKER, NO_DOCKER(why, remedy="systemctl restart meshd") if why else None)
+        hint = "remove any other file at that path, then run"
+        remedy = "systemctl unmask meshd-docker.socket && systemctl restart meshd"
+        cluster.alarms.update(NO_DOCKER, NO_DOCKER(why, hint, remedy=remedy) if why else None)
 
     return DockerServer(cluster, path, passed.take("docker"), troubled, watchdog.loop("docker"))
 

@@ -17,6 +17,7 @@ import msgspec
 import structlog
 import trio
 
+from meshd import shell
 from meshd.alarms import AlarmKind
 from meshd.config import API_READ_BYTES
 from meshd.docker import engine
@@ -66,12 +67,13 @@ class ContainerNames:
         """Raise an alarm if access to Docker's socket is denied. Other errors are temporary: log them."""
         settings = self._cluster.settings.docker
         if settings.names and isinstance(error, OSError) and error.errno in (errno.EACCES, errno.EPERM):
+            turn_off = shell.command("sed", "-i", r"s/\bnames *= *true/names = false/", self._cluster.source)
             self._cluster.alarms.report(
                 ALARM(
                     f"cannot read container names: {settings.socket}: {error.strerror}",
-                    "set [docker] names = false, or add the daemon's user to the socket's group "
-                    "with SupplementaryGroups=docker",
-                    remedy="systemctl edit meshd && systemctl restart meshd",
+                    "add the daemon's user to the socket's group, which amounts to root, and restart meshd; "
+                    "under systemd, turn off [docker] names instead",
+                    remedy=f"{turn_off} && systemctl restart meshd",
                 )
             )
         else:

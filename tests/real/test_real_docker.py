@@ -578,13 +578,13 @@ def test_names_and_aliases_are_read_in_the_background(
         wait_for(
             "it is told why not",
             SOON_S,
-            lambda: "SupplementaryGroups=docker" in one.host.meshctl("status").stdout,
+            lambda: "cannot read container names" in one.host.meshctl("status").stdout,
         )
         one.socket.chmod(0o666)
         wait_for(
             "the name is read", SOON_S, lambda: {"early", "other"} == {e["name"] for e in one.endpoints()}
         )
-        assert "SupplementaryGroups" not in one.host.meshctl("status").stdout
+        assert "cannot read container names" not in one.host.meshctl("status").stdout
         one.run("late", blue, "--network-alias", "web", "--network-alias", "www")
         wait_for("it is named", SOON_S, lambda: "late" in {e["name"] for e in one.endpoints()})
         late = next(e for e in one.endpoints() if e["name"] == "late")

@@ -136,6 +136,7 @@ def start_firewalld(site: Site, *permanent: str) -> None:
     site.system.sh("\n".join([documented("firewall-cmd"), *permanent, "firewall-cmd --reload"]))
 
 
+@pytest.mark.remedy("forward-chain")
 def test_firewalld_the_printed_command_lets_containers_out_and_survives_a_reload(site: Site) -> None:
     start_firewalld(site)
     assert not any(gets_out(site, seconds=0.5))
@@ -145,6 +146,7 @@ def test_firewalld_the_printed_command_lets_containers_out_and_survives_a_reload
     all_works(site)
 
 
+@pytest.mark.remedy("forward-chain")
 def test_firewalld_with_a_zone_that_claims_the_containers_addresses(site: Site) -> None:
     start_firewalld(site, "firewall-cmd --permanent --zone=home --add-source=10.0.0.0/8")
     wait_for("a remedy for this zone", lambda: "priority" in str(complaints(site.host)), NOTICED_S)
@@ -168,6 +170,7 @@ def test_firewalld_that_does_not_own_its_table_needs_no_command(site: Site) -> N
     all_works(site)
 
 
+@pytest.mark.remedy("names")
 def test_ufw_needs_no_command_unless_meshd_may_not_add_rules(site: Site) -> None:
     site.system.sh(f"{documented('ufw')}\nufw --force enable")
     all_works(site)

@@ -352,7 +352,7 @@ async def test_a_socket_for_docker_that_cannot_be_served_is_an_alarm_until_it_ca
     plugin.mkdir()
     server.configure(plugin=plugin)
     async with process.running() as cluster:
-        assert cluster.alarms["no-docker"].endswith("; run: systemctl restart meshd")
+        assert cluster.alarms["no-docker"].endswith(" && systemctl restart meshd")
         plugin.rmdir()
         await passes(mock_clock, 30)
         assert cluster.alarms == {}

@@ -237,7 +237,7 @@ async def test_a_socket_that_is_closed_to_the_daemon_is_told_with_what_to_do(
         monkeypatch.setattr(trio, "open_unix_socket", refused)  # root may open any
         nursery.start_soon(ContainerNames(cluster).run)
         await until(lambda: cluster.alarms)
-        assert "SupplementaryGroups=docker" in cluster.alarms["docker-names"]
+        assert "turn off [docker] names instead: sed -i" in cluster.alarms["docker-names"]
         monkeypatch.setattr(trio, "open_unix_socket", open_)
         await nursery.start(engine.serve)
         await until(lambda: not cluster.alarms)
