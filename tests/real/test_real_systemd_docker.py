@@ -279,6 +279,73 @@ def test_with_sync_networks_docker_follows_the_cluster(lan: BootedLan) -> None:
         second.sh(f"cat /root/settings >{SETTINGS}; meshctl reload")
 
 
+def follow_advice(host: BootedHost, pattern: str, by_hand: str = "") -> None:
+    """Wait for a line of `meshctl status`, run ``by_hand`` and the pattern's group, and wait for the line to end."""
+
+    def printed() -> list[str]:
+        return re.findall(pattern, host.sh("meshctl status", check=False))
+
+    wait_for(f"status to say {pattern}", lambda: bool(printed()), DOCKER_S)
+    (command,) = printed()
+    host.sh(f"{by_hand}\n{command}")
+    wait_ready(host)
+    assert not printed()
+
+
+PLUGIN = "/run/docker/plugins/meshd.sock"
+
+
+@pytest.mark.remedy("no-docker")
+@pytest.mark.parametrize(
+    ("fault", "by_hand"),
+    [("systemctl mask meshd-docker.socket", ""), (f"mkdir -p {PLUGIN}/in-the-way", f"rm -r {PLUGIN}")],
+    ids=["masked socket", "path taken"],
+)
+def test_docker_attaches_containers_after_the_advice_for_its_plugin_socket(
+    lan: BootedLan, fault: str, by_hand: str
+) -> None:
+    first, second = lan.hosts
+    first.sh(f"systemctl stop meshd-docker.socket; {fault}; systemctl restart meshd")
+    assert first.run("test", "-S", PLUGIN, check=False).returncode
+    follow_advice(first, "cannot serve the Docker plugin socket: .* then run: (.*)", by_hand)
+    first.sh(f"docker run --rm --network {NETWORK} {IMAGE} ping -c 1 -w 20 {address(second)}")
+
+
+@pytest.mark.remedy("docker-names")
+@pytest.mark.parametrize(
+    ("advice", "by_hand"),
+    [
+        ("turn off .docker. names instead: (.*)", ""),
+        (
+            "add the daemon's user to the socket's group.* && (.*)",
+            "usermod -aG $(stat -c %G /run/docker.sock) meshd",
+        ),
+    ],
+    ids=["setting", "group"],
+)
+def test_names_are_found_after_the_advice_for_a_daemon_that_may_not_read_them(
+    lan: BootedLan, advice: str, by_hand: str
+) -> None:
+    first, second = lan.hosts
+
+    def found() -> bool:
+        return not first.run(
+            "docker", "exec", "web", "ping", "-c", "1", "-W", "2", "db", check=False
+        ).returncode
+
+    second.sh(f"cp {SETTINGS} /root/settings; printf '[docker]\\nnames = true\\n' >>{SETTINGS}")
+    try:
+        second.sh(f"systemctl restart meshd; docker run -d --name db --network {NETWORK} {IMAGE}")
+        assert not found()
+        follow_advice(second, f"cannot read container names: .*{advice}", by_hand)
+        wait_for("the name", found, UNIT_S)
+        assert "cannot read" not in second.sh("meshctl status", check=False)
+    finally:
+        second.sh(
+            f"docker rm -f db; cat /root/settings >{SETTINGS}; usermod -G '' meshd; systemctl restart meshd"
+        )
+
+
 def test_pyroute2_works_in_the_units_sandbox(lan: BootedLan) -> None:
     host = lan.hosts[0]
     host.write("/usr/lib/meshd/lookup.py", LOOKUP)
@@ -305,10 +372,12 @@ trio.run(Worker("kernel").run, look_up)
 SETTINGS = "/etc/meshd/meshd.toml"
 DROP_IN = "/etc/systemd/system/meshd.service.d/broken.conf"
 
+KILLED = "killing meshd"
+
 
 def instead(program: str) -> tuple[str, str]:
     """Return what has the unit run another program, and what undoes it."""
-    lines = f"[Service]\\nExecStart=\\nExecStart={program}\\nTimeoutStartSec=5s"
+    lines = f"[Service]\\nExecStart=\\nExecStart={program}"
     return (
         f"mkdir -p $(dirname {DROP_IN}); printf '{lines}\\n' >{DROP_IN}; systemctl daemon-reload",
         f"rm {DROP_IN}; systemctl daemon-reload",
@@ -319,7 +388,8 @@ BROKEN = {  # how meshd is kept from starting: what is done, what mends it
     "typo": (f"sed -i.good 's/^\\[gossip\\]/[gosip]/' {SETTINGS}", f"mv {SETTINGS}.good {SETTINGS}"),
     "no program": instead("/missing"),
     "a program that hangs": instead("/bin/sleep infinity"),
-    "masked": ("systemctl mask meshd", "systemctl unmask meshd"),
+    # After a reload, systemd would ignore the running daemon's watchdog pings, and kill it during a slow shutdown.
+    "masked": ("systemctl mask --no-reload meshd", "systemctl unmask meshd"),
     "disabled": ("systemctl disable meshd", "systemctl enable meshd"),
     "without settings": (f"mv {SETTINGS} {SETTINGS}.good", f"mv {SETTINGS}.good {SETTINGS}"),
 }
@@ -345,13 +415,30 @@ def test_docker_and_its_other_networks_work_where_meshd_cannot_start(
     record_property(
         "figure", f"dockerd beside a meshd that cannot start ({how}): up in {(until - since) / 1e6:.1f} s"
     )
+    assert (KILLED in first.sh("journalctl -b -u meshd-start-watch")) == (how == "a program that hangs")
     engine = first.sh("systemctl show --value -p MainPID docker")
     first.sh(f"docker run --rm {IMAGE} true")
     refused = first.run("docker", "run", "--rm", "--network", NETWORK, IMAGE, "true", check=False)
     assert refused.returncode != 0
     first.sh(mending)
-    first.sh("systemctl start meshd")
+    first.sh("systemctl restart meshd")  # `start` would wait for a broken start that is under way, and fail
     wait_ready(first)
     first.sh("docker start web")
     wait_for("the containers to reach each other", lambda: reach(first, second), UNIT_S)
     assert first.sh("systemctl show --value -p MainPID docker") == engine
+
+
+def test_docker_waits_for_a_meshd_that_is_only_slow_to_start(lan: BootedLan) -> None:
+    first, second = lan.hosts
+    script = "#!/bin/bash\nwhile ((SECONDS < 15)); do :; done\nexec /usr/sbin/meshd\n"
+    first.write("/usr/local/bin/slow-meshd", script, 0o755)
+    slowing, mending = instead("/usr/local/bin/slow-meshd")
+    first.sh(slowing)
+    try:
+        first.power_off()
+        first.boot()
+        assert KILLED not in first.sh("journalctl -b -u meshd-start-watch")
+        wait_for("web to run again", partial(runs, first), DOCKER_S)
+        wait_for("the containers to reach each other", lambda: reach(first, second), UNIT_S)
+    finally:
+        first.sh(mending)

@@ -4,6 +4,7 @@ import json
 import os
 import re
 import shutil
+import signal
 import socket
 import subprocess
 import sys
@@ -138,6 +139,43 @@ def test_sockets_go_with_a_daemon_that_does_not_come(
         assert started == ["start --no-block meshd-docker-down.socket"]
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("program", "docker", "killed"),
+    [
+        ("exec sleep 600", "activating", True),
+        ("exec sleep 600", "active", False),
+        ("while ((SECONDS < 600)); do :; done", "activating", False),
+        ("(while ((SECONDS < 600)); do :; done); true", "activating", False),  # it waits for nft
+    ],
+)
+def test_only_an_idle_start_that_docker_waits_for_is_killed(
+    program: str, docker: str, killed: bool, tmp_path: Path
+) -> None:
+    unit = UNIT.with_name("meshd-start-watch.service").read_text().replace("\\\n", "")
+    (script,) = re.findall(r"(?m)^ExecStart=/bin/sh -c '(.*)'$", unit)
+    with subprocess.Popen(["bash", "-c", program], start_new_session=True) as daemon:
+        fakes = f"""
+            sleep() {{ rounds=$((rounds + 1)); command sleep 0.02; }}
+            systemctl() {{
+              case $4 in
+                SubState) [ $rounds -gt 30 ] && echo running || echo start ;;
+                MainPID) echo {daemon.pid} ;;
+                ActiveState) echo {docker} ;;
+              esac
+            }}
+        """
+        (tmp_path / "systemctl").symlink_to("/bin/echo")  # exec ignores the function
+        try:
+            said = subprocess.check_output(
+                ["/bin/sh", "-c", fakes + script.replace("$$", "$")],
+                env={"PATH": f"{tmp_path}:/usr/bin:/bin"}, text=True, timeout=120,
+            )  # fmt: skip
+        finally:
+            os.killpg(daemon.pid, signal.SIGKILL)
+    assert ("kill --signal=KILL meshd.service" in said) == killed
+
+
 def test_the_name_servers_sockets_are_where_the_daemon_leads_queries() -> None:
     unit = (ROOT / "systemd" / "meshd-dns.socket").read_text()
     there = {f"[{host}]:{NAME_PORT}" if ":" in host else f"{host}:{NAME_PORT}" for host in NAME_SERVERS}
@@ -160,7 +198,7 @@ def test_docker_is_answered_while_the_daemon_does_not_start() -> None:
 
 
 def test_a_wrong_line_of_another_package_does_not_keep_the_daemon_down(tmp_path: Path) -> None:
-    (said,) = re.findall(r"(?m)^ExecStartPre=[+-]*(.*)", UNIT.read_text())
+    (said,) = re.findall(r"(?m)^ExecStartPre=[+-]*(.*tmpfiles.*)", UNIT.read_text())
     tmpfiles, etc = tmp_path / "usr/lib/tmpfiles.d", tmp_path / "etc"
     tmpfiles.mkdir(parents=True)
     shutil.copy(UNIT.with_name("meshd.tmpfiles.conf"), tmpfiles / "meshd.conf")

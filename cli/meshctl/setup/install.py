@@ -22,9 +22,15 @@ LIBRARY = "usr/local/lib"
 DOCKER_DOWN = "meshd-docker-down.socket"
 ON_DEMAND = (DOCKER_DOWN, "meshd-docker-names.socket", "meshd-docker-sync.socket", "meshd-runtimes.target")
 """The units that are never enabled, because other units start them."""
-TEMPLATES = ("meshd-docker-down@.service", "meshd-docker-names@.service", "meshd-docker-sync@.service")
+TRANSIENT = (
+    "meshd-docker-down@.service",
+    "meshd-docker-names@.service",
+    "meshd-docker-sync@.service",
+    "meshd-start-watch.service",
+)
+"""The units that exit by themselves, and so are never stopped."""
 PLACES = {
-    **{unit: f"{LIBRARY}/systemd/system/{unit}" for unit in (*systemd.UNITS, *ON_DEMAND, *TEMPLATES)},
+    **{unit: f"{LIBRARY}/systemd/system/{unit}" for unit in (*systemd.UNITS, *ON_DEMAND, *TRANSIENT)},
     "meshd.libpod.conf": f"{LIBRARY}/systemd/system/libpod-.scope.d/meshd.conf",
     "00-meshd.network": f"{LIBRARY}/systemd/network/00-meshd.network",
     "00-meshd.link": f"{LIBRARY}/systemd/network/00-meshd.link",
