@@ -72,6 +72,11 @@ def service(namespace, name, pod, node_port=None, **spec):
     return {"kind": "Service", "metadata": {"namespace": namespace, "name": name}, "spec": spec}
 
 
+def plugins_check(node):
+    (found,) = [each for each in node.get("doctor") if each["check"] == "Kubernetes plugins"]
+    return found
+
+
 @pytest.fixture(scope="module")
 def cluster(real_lab, image, tmp_path_factory):
     with ExitStack() as stack:
@@ -81,8 +86,9 @@ def cluster(real_lab, image, tmp_path_factory):
         for node in made.nodes:
             node.wait_network("pods")
             check(node.argv("rm", "-rf", "/etc/cni", "/opt/cni"))  # the node's copy of this machine's
-            check(node.argv("install", "-D", "-t", "/opt/cni/bin", "/usr/lib/cni/loopback"))
             node.json("cni", "install", "--network", "pods")
+            check(node.argv("sh", "-c", plugins_check(node)["remedy"]))  # no pod starts without loopback
+            assert plugins_check(node)["state"] == "ok"
         try:
             made.start(image)
         except AssertionError as error:
