@@ -236,12 +236,12 @@ async def _program(cluster: Cluster, new: Attached, pid: int) -> None:
     for tried in (False, True):
         try:
             async with cluster.reconciler.coming(new.id, new.endpoint, attachment, peer):
+                if (trouble := encryption.trouble(cluster, networks.facts(new.network))) is not None:
+                    raise trouble  # first, because it explains why the kernel may have refused the rest
                 for op, error in refusals(cluster, new.network, attachment):
                     if pid and device_of(op) == attachment.host_if:
                         raise _peer_refused(new, peer, error)
                     raise await explained(cluster, new.network, op, error)
-                if (trouble := encryption.trouble(cluster, networks.facts(new.network))) is not None:
-                    raise trouble
                 await cluster.commit(_records(cluster, new))
                 return
         except _Occupied:

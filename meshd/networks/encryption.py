@@ -3,16 +3,12 @@
 from meshd.alarms import Alarm, AlarmKind
 from meshd.config import PEERS_NAMED_MAX
 from meshd.errors import KernelError, Unavailable
+from meshd.kernel.wireguard.tunnel import GET_WIREGUARD
 from meshd.model import Network, text_first
 from meshd.plan import names
 from meshd.plan.changes.ops import SetFirewall
 from meshd.runtime.cluster import Cluster
 from meshd.state.networks.encrypted import is_encrypted
-
-REMEDY = (
-    "use a kernel that has WireGuard (modprobe wireguard), or start wireguard-go: "
-    "see Encryption in docs/networks.md"
-)
 
 
 async def check(cluster: Cluster, network: Network) -> None:
@@ -21,7 +17,7 @@ async def check(cluster: Cluster, network: Network) -> None:
         cluster.wireguard.kind, names.tunnel(cluster.me)
     ):
         what = f"host {cluster.host_name(cluster.me)} cannot join encrypted network {network.name}"
-        raise Unavailable(f"{what}: it has no WireGuard; nothing was changed", REMEDY)
+        raise Unavailable(f"{what}: it has no WireGuard; nothing was changed", GET_WIREGUARD)
 
 
 BARRIER_LOST = AlarmKind("encryption-barrier", check="encryption", fatal=True)
@@ -42,17 +38,18 @@ def in_use(cluster: Cluster) -> bool:
 def missing_barriers(cluster: Cluster) -> list[Alarm]:
     """Return alarms if the routes or firewall rules that stop cleartext leaks are missing or unverifiable."""
     reconciler = cluster.reconciler
-    faults: dict[str, tuple[str, str]] = {}
+    faults: dict[str, tuple[str, str, str]] = {}
     if fault := reconciler.tunnels.barrier_fault:
-        faults["routing"] = fault, "ip -6 rule"
+        faults["routing"] = fault, "if a routing rule causes this, delete it; to list the rules", "ip -6 rule"
     for op, error in reconciler.failures().items():
         if isinstance(op, SetFirewall) and in_use(cluster):
-            faults["firewall"] = error.what, "nft list ruleset"
+            hint = "if another program owns a table named meshd, stop it; to see the owners"
+            faults["firewall"] = error.what, hint, "nft list ruleset"
     effect = "traffic may leave this host unencrypted" if len(faults) > 1 else "the other barrier still holds"
     lost = "encrypted networks have lost their {} barrier against clear text ({}): {}"
     alarms = [
-        BARRIER_LOST(lost.format(barrier, effect, fault), "check", remedy=command)
-        for barrier, (fault, command) in faults.items()
+        BARRIER_LOST(lost.format(barrier, effect, fault), hint, remedy=command)
+        for barrier, (fault, hint, command) in faults.items()
     ]
     if reconciler.trouble is not None and in_use(cluster):
         why = reconciler.trouble.what
@@ -80,4 +77,6 @@ def _outages(cluster: Cluster) -> list[Alarm]:
         f"encrypted networks do not reach {text_first(found, PEERS_NAMED_MAX)}: two hosts behind NAT cannot "
         "connect to each other"
     )
-    return [TUNNEL_DOWN(what, f"forward UDP {cluster.settings.wireguard.port} to this host")]
+    # The router tracks the keepalives that it has refused, and would not apply a new rule to them.
+    hint = f"forward UDP {cluster.settings.wireguard.port} to this host, then flush the router's NAT sessions"
+    return [TUNNEL_DOWN(what, hint)]

@@ -4,6 +4,7 @@ It runs within each reconciler step. The tunnel is created before the devices an
 and removed after them.
 """
 
+import errno
 import time
 from collections.abc import Callable, Iterable, Sequence
 
@@ -81,7 +82,8 @@ class Tunnels:
             self._kernel.bar(want)
             self.barrier_fault = self._kernel.detour(want)
         except KernelError as error:
-            self.barrier_fault = error.what
+            # A kernel without IPv6 has no barrier, and sends nothing that could leak.
+            self.barrier_fault = "" if error.errno == errno.EAFNOSUPPORT else error.what
 
     def drop(self, want: Tunnel | None, *, deletions: bool) -> None:
         """Remove the tunnel if it is no longer needed.

@@ -64,6 +64,7 @@ def full() -> list[Job]:
     labs = (*LONG_PYTEST, "-m", "guest", *_labs_with_guest_marker())
     kernel_tests = (*LONG_PYTEST, "tests/kernel")
     readme = (*PYTEST, "-m", "guest", "tests/lab/commands/test_lab_hosts.py")
+    tunnel = (*LONG_PYTEST, "-k", "booted_with", "tests/lab/networks/test_lab_tunnel_remedies.py")
     return [
         Job("marked labs", "6.1", labs),
         Job("marked labs", "6.12", labs),
@@ -73,6 +74,7 @@ def full() -> list[Job]:
         Job("unit tests", debian13.NAME, (*PYTEST, "tests/unit")),
         Job("demo with br_netfilter", "6.12", (*WITH_BR_NETFILTER, *DEMO)),
         Job("README example without IPv6", "6.1", readme, boot_args="ipv6.disable=1"),
+        Job("encrypted network without IPv6", "6.1", tunnel, boot_args="ipv6.disable=1"),
     ]
 
 

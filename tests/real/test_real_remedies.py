@@ -3,13 +3,15 @@
 import json
 import re
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
-from booted import BootedHost, BootedLan, wait_for
+from booted import ROOT, BootedHost, BootedLan, wait_for
 from bootedmesh import NETWORK, UNIT_S, VERSION, Container, ask, build, form, knows, state_of, wait_ready
 
 from meshd.config import Settings
 from meshd.hosts.duplicate_id import reset_instructions
+from tests.lab import wireguard
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 
@@ -37,6 +39,7 @@ def status(host: BootedHost) -> str:
     return host.sh("meshctl status", check=False)
 
 
+@pytest.mark.remedy("restart-needed")
 def test_the_restart_applies_a_setting_that_a_reload_cannot(lan: BootedLan) -> None:
     first, second = lan.hosts
     second.sh("printf '[metrics]\\nlisten = \"127.0.0.1:9947\"\\n' >>/etc/meshd/meshd.toml")
@@ -47,6 +50,36 @@ def test_the_restart_applies_a_setting_that_a_reload_cannot(lan: BootedLan) -> N
     assert "need a restart" not in status(second)
     assert ":9947" in second.sh("ss -ltn")
     traffic_flows(first, second)
+
+
+@pytest.mark.remedy("tunnel-down")
+def test_the_manuals_wireguard_go_carries_an_encrypted_network(lan: BootedLan) -> None:
+    if wireguard.in_kernel():
+        pytest.skip("needs a kernel without WireGuard")
+    first, second = lan.hosts
+    advice = "start wireguard-go: see Encryption in docs/networks.md"
+    documented = re.search(r"apt install wireguard-go\n(.*\n.*)", (ROOT / "docs/networks.md").read_text())
+    assert documented is not None
+
+    def start_wireguard_go(host: BootedHost) -> None:
+        host.put(Path("/usr/bin/wireguard-go"), "/usr/bin/wireguard-go")  # apt has no network here
+        digits = json.loads(host.sh("meshctl -o json status", check=False))["host"]["id"][:8]
+        host.sh(documented[1].replace("01234567", digits))
+        wait_for("its device", lambda: f"mw{digits}" in host.sh("ip link"), UNIT_S)
+
+    assert advice in first.run("meshctl", "network", "create", "safe", "--encrypted", check=False).stderr
+    for host in lan.hosts:
+        start_wireguard_go(host)
+    first.sh("meshctl network create safe --encrypted; ip netns add box")
+    made = json.loads(first.sh("meshctl -o json attach safe --netns /run/netns/box"))
+    ping = f"meshctl run safe -- ping -c 1 -w 60 {made['ips'][0].partition('/')[0]}"
+    wait_for("the network", lambda: knows(second, "safe"), UNIT_S)
+    second.sh(ping)
+    first.sh("systemctl stop meshd-wireguard")  # a reboot ends it too
+    wait_for("the alarm", lambda: advice in status(first), 90)
+    start_wireguard_go(first)
+    wait_for("the alarm to end", lambda: "encrypted networks" not in status(first), 90)
+    second.sh(ping)
 
 
 def test_a_forgotten_host_rejoins_with_a_new_identity(lan: BootedLan) -> None:

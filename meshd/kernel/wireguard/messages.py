@@ -49,6 +49,7 @@ class InKernel:
 
     def exists(self) -> bool:
         """Return whether the kernel has WireGuard. The check makes the kernel load the module."""
+        self._family = 0  # the module may have been unloaded
         try:
             self._socket()
         except KernelError as error:
@@ -64,6 +65,7 @@ class InKernel:
 
     def set_device(self, name: str, secret: bytes, port: int) -> None:
         """Set a device's private key and UDP port."""
+        self._family = 0  # the device may be new because the module was reloaded, which changes the id
         self._send(lambda family: [set_device(family, name, secret, port)])
 
     def put_peers(self, name: str, peers: Mapping[bytes, Peer]) -> None:

@@ -54,7 +54,10 @@ class Wireguard:
         """Read the current state of the tunnel that ``want`` describes. Raises KernelError."""
         seen = linkdump.get(self._netlink, want.name)
         index = 0 if seen is None else seen.ifindex
-        routes = frozenset(self._barrier.present(want, index))
+        try:
+            routes = frozenset(self._barrier.present(want, index))
+        except KernelError as error:
+            raise _with_advice(error) from None
         if seen is None:
             return TunnelState(None, routes)
         held = addresses.read(self._netlink, socket.AF_INET6)
@@ -86,8 +89,7 @@ class Wireguard:
             # works even if the operator enables IPv6 only for new devices (conf.default).
             if steps.device and error.errno == errno.EACCES:
                 self._delete(linkdump.get(self._netlink, want.name))
-            hint = error.hint or HINTS.get(error.errno, "")
-            raise KernelError(f"the tunnel, {error.what}", hint, errno=error.errno) from None
+            raise _with_advice(error) from None
 
     def _apply(self, want: Tunnel, steps: Steps) -> None:
         if steps.device:
@@ -143,12 +145,21 @@ class Wireguard:
         return self._in_userspace if seen is not None and seen.kind == "tun" else self._in_kernel
 
 
+def _with_advice(error: KernelError) -> KernelError:
+    hint = error.hint or HINTS.get(error.errno, "")
+    return KernelError(f"the tunnel, {error.what}", hint, errno=error.errno)
+
+
 def _is_ours(seen: linkdump.LinkInfo) -> bool:
     return seen.kind == "wireguard" and linkdump.marked(seen)
 
 
+GET_WIREGUARD = (
+    "use a kernel that has WireGuard (modprobe wireguard), or start wireguard-go: "
+    "see Encryption in docs/networks.md"
+)
 HINTS = {
-    errno.EOPNOTSUPP: "WireGuard is not available on this host: see Encryption in docs/networks.md",
+    errno.EOPNOTSUPP: GET_WIREGUARD,
     errno.EADDRINUSE: (
         "another program is using the UDP port: set another [wireguard] port, then systemctl restart meshd"
     ),

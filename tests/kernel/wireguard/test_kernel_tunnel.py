@@ -104,6 +104,13 @@ def test_removal_leaves_no_device_route_or_rule(here, end):
     end.remove(NAME, SINK_NAME, WANT.prefix)
 
 
+def test_a_host_without_ipv6_is_told_how_to_boot(here, end):
+    here.link.refuse(RTM_GETRULE, errno.EAFNOSUPPORT)
+    with pytest.raises(KernelError) as caught:
+        end.look(WANT)
+    assert "ipv6.disable=1" in caught.value.hint
+
+
 def test_removal_is_no_error_on_a_host_without_ipv6(here, end):
     here.link.refuse(RTM_GETRULE, errno.EAFNOSUPPORT)
     end.remove(NAME, SINK_NAME, WANT.prefix)
@@ -276,7 +283,7 @@ def test_a_strangers_device_of_that_name_is_neither_changed_nor_deleted(here, en
         (errno.EACCES, False, "disable_ipv6=0", True),
         (errno.EAFNOSUPPORT, True, "ipv6.disable=1", True),
         (errno.EADDRINUSE, True, "is using the UDP port", True),
-        (errno.EOPNOTSUPP, True, "WireGuard is not available", True),
+        (errno.EOPNOTSUPP, True, "modprobe wireguard", True),
     ],
 )
 def test_a_refusal_has_a_hint_and_only_a_device_made_without_ipv6_goes(

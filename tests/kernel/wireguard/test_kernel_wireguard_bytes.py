@@ -195,6 +195,14 @@ def test_only_an_unknown_family_means_no_wireguard_and_it_is_asked_for_again(soc
     assert [kernel.exists(), kernel.exists()] == [False, True]
 
 
+def test_the_family_is_looked_up_again_because_the_module_may_be_unloaded_or_reloaded(sockets):
+    kernel = messages.InKernel()
+    sockets.script += [known(1), known(2), acknowledged(3), acknowledged(4, errno.ENOENT)]
+    assert kernel.exists()
+    kernel.set_device(NAME, SECRET, 7)
+    assert not kernel.exists()
+
+
 def test_a_peer_whose_addresses_go_on_in_the_next_message_is_read_whole():
     key, *settings, allowed = told(KEY, V4, handshake=1000)["attrs"]
     for begun, address in (((allowed[0], []), INSIDE), (allowed, b"")):

@@ -2,6 +2,7 @@
 
 The tests run over wireguard-go, and over the kernel's WireGuard where there is one."""
 
+import re
 import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -105,6 +106,11 @@ class Pair:
         assert check["state"] == "fail"
         assert check["detail"] in self.host.status()["health"]
         return str(check["detail"])
+
+    def inspect(self) -> str:
+        """Run the command that `meshctl status` prints for a lost barrier, and return its output."""
+        (command,) = re.findall("barrier against clear text.*: (.*)", self.host.meshctl("status").stdout)
+        return self.sh(command)
 
 
 @pytest.fixture(scope="module")
@@ -212,18 +218,23 @@ def test_the_daemon_restores_each_part_of_both_barriers(pair: Pair) -> None:
 
 
 @pytest.mark.long
+@pytest.mark.remedy("encryption-barrier")
 def test_a_routing_barrier_that_cannot_be_restored_is_reported(pair: Pair) -> None:
     with pair.watched():
         pair.sh(f"ip -6 rule add pref 0 to fd6d::/16 lookup 52; {MOVE_LOCAL_TABLE} lookup local")
         try:
             assert "routing table 52 sends the tunnel's packets to eth0" in pair.failed_check()
             assert not pair.flows()
+            ((priority, rule),) = re.findall(r"(?m)^(\d+):\s(.* lookup 52)", pair.inspect())
+            pair.sh(f"ip -6 rule del pref {priority} {rule}")
+            pair.settle()
         finally:
             pair.sh(f"{UNDO}; {RESTORE_LOCAL_TABLE}")
         pair.settle()
 
 
 @pytest.mark.long
+@pytest.mark.remedy("encryption-barrier")
 def test_a_firewall_barrier_that_cannot_be_restored_is_reported(pair: Pair) -> None:
     pair.sh(EXIT_NODE)
     owner = pair.host.argv("nft", "-i")
@@ -233,7 +244,8 @@ def test_a_firewall_barrier_that_cannot_be_restored_is_reported(pair: Pair) -> N
         nft.stdin.flush()
         assert "firewall barrier" in pair.failed_check()
         wait_for("traffic flows", 25, pair.flows)
-    pair.sh(UNDO)
+        assert "table ip6 meshd { # progname nft" in pair.inspect()
+    pair.sh(UNDO)  # leaving the block has stopped that program
     pair.settle()
 
 

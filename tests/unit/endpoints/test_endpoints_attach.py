@@ -654,8 +654,10 @@ async def test_a_mac_is_one_networks_and_never_its_gateways():
 
 async def test_an_encrypted_network_takes_no_endpoint_without_a_working_tunnel():
     (host,) = World().hosts
-    await made(host, options={"encrypted": "yes"})
+    network = await made(host, options={"encrypted": "yes"})
     host.reconciler.tunnels.trouble = KernelError("the tunnel's port is taken")
+    bridge = Link(f"mo{network.id.hex()[:8]}", "bridge", "", 1450)
+    host.reconciler.refused = {PutLink(bridge): REFUSED_BY_KERNEL}  # the tunnel's error explains more
     with pytest.raises(KernelError, match="the tunnel's port is taken"):
         await attach(host, ask())
     host.wireguard.kind = lambda name: ""

@@ -46,7 +46,7 @@ def test_status_says_what_keeps_encrypted_networks_from_other_hosts(pair):
     one.settings = Settings(gossip=GossipSettings(advertise="203.0.113.7"))
     (line,) = texts_of(encryption.health(one))
     assert line.startswith("encrypted networks do not reach host2: two hosts behind NAT")
-    assert line.endswith("forward UDP 17947 to this host")
+    assert "forward UDP 17947 to this host" in line
 
 
 async def test_a_host_without_wireguard_makes_no_encrypted_network(pair):

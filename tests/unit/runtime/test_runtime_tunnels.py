@@ -1,5 +1,6 @@
 """When the tunnel of encrypted networks is put right, and when it goes. The kernel is one in memory."""
 
+import errno
 from types import SimpleNamespace
 
 import msgspec
@@ -111,6 +112,13 @@ def test_silent_peers_are_named_once_they_had_time_and_nothing_is_said_of_a_tunn
     assert (tunnels.trouble.what, tunnels.barrier_fault) == ("first", "second")
     assert tunnels.ensure(None, deletions=False, look=True) == []
     assert (tunnels.trouble, tunnels.unanswered, tunnels.by, tunnels.barrier_fault) == (None, set(), "", "")
+
+
+def test_a_kernel_without_ipv6_has_lost_no_barrier(tunnels, kernel):
+    kernel.refuses = KernelError("no IPv6", errno=errno.EAFNOSUPPORT)
+    kernel.bar = raising(kernel.refuses)
+    tunnels.ensure(WANT, deletions=False)
+    assert (tunnels.trouble, tunnels.barrier_fault) == (kernel.refuses, "")
 
 
 @pytest.mark.parametrize("refusal", [None, KernelError("no WireGuard")])
