@@ -37,6 +37,7 @@ class Describer:
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
         self._problems: dict[EndpointId, str] = {}
+        self.paused: dict[EndpointId, str] = {}  # Docker's name for the container of each paused endpoint
 
     async def apply(self, described: Sequence[ContainerFacts]) -> None:
         """Update one container's endpoints, skipping those on networks that meshd does not manage."""
@@ -45,6 +46,8 @@ class Describer:
         if not found:
             return
         container = next(iter(found.values()))
+        self.paused = {k: v for k, v in self.paused.items() if k in cluster.endpoints and k not in found}
+        self.paused |= dict.fromkeys(found, container.paused) if container.paused else {}
         on = {id_: cluster.endpoints[id_].network for id_ in found}
         networks = {id_: cluster.networks[on[id_]] for id_ in found if on[id_] in cluster.networks}
         meaning = containerlabels.interpret(container.labels or {}, networks)

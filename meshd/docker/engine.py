@@ -30,7 +30,10 @@ ALIASES_MAX = 64  # the most aliases that an endpoint's record (model.Endpoint) 
 T = TypeVar("T")
 NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,62}")
 SERVER = re.compile(rb"Docker/(\d{1,4})\.")  # extracts Docker's major version from a response's Server header
-FILTERS = '{"type":["network","container"],"event":["connect","start","rename","health_status","kill","die"]}'
+FILTERS = (
+    '{"type":["network","container"],'
+    '"event":["connect","start","rename","health_status","pause","unpause","kill","die"]}'
+)
 
 LABEL_PREFIX = "meshd."
 COMPOSE_SERVICE = "com.docker.compose.service"
@@ -55,6 +58,7 @@ class ContainerFacts(msgspec.Struct, frozen=True, omit_defaults=True):
     labels: dict[str, str] | None = {}
     health: str = ""  # the container's health, as a value of readiness.Health
     mac: str = ""  # the interface's MAC; identifies the endpoint if meshd has lost Docker's id for it
+    paused: str = ""  # the container's name in Docker, if the container is paused
 
 
 class Plugged(msgspec.Struct, frozen=True):
@@ -92,6 +96,7 @@ class Status(msgspec.Struct, frozen=True):
     """A container's state."""
 
     Health: HealthResult | None = None
+    Paused: bool = False
 
 
 class Image(msgspec.Struct, frozen=True):
@@ -160,8 +165,8 @@ async def follow(path: str) -> AsyncGenerator[list[ContainerFacts], None]:
     """Yield the description of each container's endpoints, until the engine's event stream ends.
 
     Yields [] once the engine answers, then a list for each running container, and then one whenever a
-    container is started, connected, renamed or signalled, or its health changes. Raises UNANSWERED,
-    trio.TooSlowError.
+    container is started, connected, renamed, paused, unpaused or signalled, or its health changes. Raises
+    UNANSWERED, trio.TooSlowError.
     """
     running: dict[str, _Running] = {}
     async with await trio.open_unix_socket(path) as stream:
@@ -201,8 +206,12 @@ async def _inspect(path: str, container: str, version: int) -> _Running:
         return _Running([])
     status = found.State.Health.Status if found.State.Health else ""
     labels, health = await _own_labels(path, found), status if status in HEALTH else ""
+    paused = found.Name.removeprefix("/") if found.State.Paused else ""
+    health = Health.PAUSED if paused else health
     endpoints = [
-        ContainerFacts(each.EndpointID, *_names(found, each), version, labels, health, each.MacAddress)
+        ContainerFacts(
+            each.EndpointID, *_names(found, each), version, labels, health, each.MacAddress, paused
+        )
         for each in (found.NetworkSettings.Networks or {}).values()
         if each.EndpointID
     ]

@@ -2,10 +2,12 @@
 
 from collections.abc import Callable
 
+from meshd.diagnose import paused
 from meshd.docker.containernames import ContainerNames
 from meshd.docker.describe import may_be_dockers
 from meshd.docker.networksync import NetworkSync
 from meshd.feature import Feature
+from meshd.hosts import queries
 from meshd.model import Attachment, Kind
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.hooks import Hooks, Job
@@ -19,6 +21,10 @@ def _hooks(cluster: Cluster) -> Hooks:
         if isinstance(change.body, Attachment) and may_be_dockers(change.body):
             names.wanted.set()
 
+    async def unpause(body: bytes) -> str:
+        container = names.describer.paused.get(queries.read(body, bytes))
+        return paused.unpause(cluster.settings.docker, container) if container else ""
+
     on_record: dict[int, Callable[[Change], None]] = {
         Kind.ATTACHMENT: attachment_changed,
         Kind.NETWORK: sync.network_changed,
@@ -26,7 +32,13 @@ def _hooks(cluster: Cluster) -> Hooks:
         Kind.DOCKER_NETWORK: sync.docker_changed,
     }
     jobs = [Job(sync.start_if_due), Job(names.describer.review)]
-    return Hooks(parts=[names, sync], on_record=on_record, tasks=[names.run], jobs=jobs)
+    return Hooks(
+        parts=[names, sync],
+        on_record=on_record,
+        tasks=[names.run],
+        jobs=jobs,
+        queries={paused.QUERY: unpause},
+    )
 
 
 FEATURE = Feature(_hooks)

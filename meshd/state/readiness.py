@@ -13,6 +13,7 @@ class Health(enum.StrEnum):
     STARTING = "starting"
     HEALTHY = "healthy"
     UNHEALTHY = "unhealthy"
+    PAUSED = "paused"  # the container's processes are frozen, though its kernel still accepts connections
     STOPPING = "stopping"  # the container was sent its stop signal
 
 
@@ -29,6 +30,7 @@ _DRAINED = Readiness("draining", "it was drained")
 _FAILING = Readiness("unhealthy", "it fails the service's health check")
 _BY_HEALTH: dict[str, Readiness] = {
     Health.STOPPING: Readiness("draining", "its container is stopping"),
+    Health.PAUSED: Readiness("unhealthy", "its container is paused"),
     Health.STARTING: Readiness("unhealthy", "its container has not passed Docker's health check yet"),
     Health.UNHEALTHY: Readiness("unhealthy", "its container fails Docker's health check"),
 }

@@ -65,7 +65,16 @@ async def test_events_are_asked_for_before_the_list_and_a_container_that_is_gone
     assert others == ["/containers/json", "/containers/c1/json", "/containers/a%2Fb/json"]
     filters = json.loads(unquote(first.removeprefix("/events?filters=")))
     assert filters["type"] == ["network", "container"]
-    assert filters["event"] == ["connect", "start", "rename", "health_status", "kill", "die"]
+    assert filters["event"] == [
+        "connect",
+        "start",
+        "rename",
+        "health_status",
+        "pause",
+        "unpause",
+        "kill",
+        "die",
+    ]
 
 
 @pytest.mark.parametrize(
@@ -170,3 +179,10 @@ async def test_only_a_containers_own_labels_for_meshd_are_passed_on(
 async def test_only_the_stop_signal_means_stopping(canned, monkeypatch, stop_signal, sent, stops):
     described(canned, monkeypatch, events=[("kill", {"signal": str(sent)})], StopSignal=stop_signal)
     assert (await followed())[-1] == ([ContainerFacts("e1", "web", health="stopping")] if stops else [])
+
+
+async def test_a_pause_overrides_the_health_and_names_the_container(canned, monkeypatch):
+    described(canned, monkeypatch)
+    path = "/containers/c1/json"
+    canned.answers[path] = canned.answers[path].replace(b'"State": {', b'"State": {"Paused": true, ')
+    assert await followed() == [[], [ContainerFacts("e1", "web", health="paused", paused="web")]]

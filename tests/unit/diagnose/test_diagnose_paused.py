@@ -1,0 +1,70 @@
+"""How a paused container changes the verdict of a trace."""
+
+import pytest
+
+from meshd.diagnose import paused
+from meshd.diagnose.facts import Reply, Step, Verdict
+from meshd.diagnose.trace import TraceRequest
+from meshd.docker.containernames import ContainerNames
+from meshd.docker.engine import ContainerFacts
+from meshd.model import UNKNOWN_NETNS
+from meshd.state import readiness
+from tests.support.attaching import ask, made
+from tests.support.world import World, attach
+
+FINE = Verdict(True, "fine", "", [])
+
+
+def failing(step):
+    return Verdict(False, "other", "", [Step(step, "wrong", "other")])
+
+
+@pytest.fixture
+async def hosts():
+    """app on host1, and the Docker endpoint web on host2."""
+    one, two = World(2).hosts
+    await made(one, "blue")
+    await attach(one, ask("blue", 7, name="app"))
+    await attach(two, ask("blue", UNKNOWN_NETNS, name="web"), "docker/n/e1")
+    return one, two
+
+
+async def pause(host, *, undo=False):
+    """Report the container shop-1, whose endpoint got the name web from a driver option."""
+    facts = ContainerFacts("e1") if undo else ContainerFacts("e1", health="paused", paused="shop-1")
+    await host.part(ContainerNames).describer.apply([facts])
+
+
+def web(host):
+    return next((id_, each) for id_, each in host.endpoints.items() if each.name == "web")
+
+
+@pytest.mark.parametrize(
+    ("ends", "reply", "before", "state"),
+    [
+        (("app", "web"), None, FINE, "wrong"),
+        (("app", "web"), Reply("silent"), failing("container"), "wrong"),
+        (("app", "web"), Reply("silent"), failing("firewall"), "warn"),
+        (("app", "web"), Reply("answered"), FINE, "wrong"),
+        (("web", "app"), None, FINE, "warn"),
+    ],
+    ids=["no probes", "full backlog", "second fault", "handshake only", "paused source"],
+)
+async def test_a_pause_is_the_verdict_unless_the_evidence_points_elsewhere(hosts, ends, reply, before, state):
+    one, two = hosts
+    request = TraceRequest(*ends, 80, reply)
+    await pause(two)
+    found = await paused.review(one, request, before)
+    step = found.steps[-1]
+    assert (step.state, step.host, step.command) == (state, "host2", "docker unpause shop-1")
+    assert found.verdict == (step.detail if state == "wrong" else before.verdict)
+    await pause(two, undo=True)
+    assert await paused.review(one, request, before) == before
+
+
+async def test_a_paused_container_takes_no_new_connections(hosts):
+    one, two = hosts
+    await pause(two)
+    assert readiness.overall(web(one)[1]) == ("unhealthy", "its container is paused")
+    await pause(two, undo=True)
+    assert readiness.overall(web(one)[1]) == readiness.READY
