@@ -5,6 +5,7 @@ down or has lost its address or MAC.
 """
 
 import itertools
+import math
 import os
 from collections.abc import Sequence
 
@@ -19,10 +20,11 @@ from meshd.runtime.cluster import Cluster
 CONNTRACK_FULL = AlarmKind("conntrack-full", check="conntrack")
 BROKEN_ENDPOINT = AlarmKind("broken-endpoint", check="endpoints")
 FULL = 0.99  # conntrack counts as full at this fraction; entries keep expiring, so it rarely reaches 100%
-# Reading one container's interface takes three netlink requests. To limit the idle daemon's CPU use, only a
-# few endpoints are inspected at a time, with a pause between batches.
-BATCH = 8  # endpoints inspected at a time
+# Reading one container's interface takes three netlink requests. To limit the idle daemon's CPU use, the
+# endpoints are inspected in batches, with a pause between batches.
+BATCH = 8  # the smallest batch, and the most endpoints that occupy the kernel thread at a time
 BATCH_EVERY_S = 30.0
+PASS_S = 300.0  # batches grow so that every endpoint is inspected within this time
 SYSCTLS = "/proc/sys/net"
 
 
@@ -39,7 +41,7 @@ class LocalChecks:
         self._cluster = cluster
         # The endpoints that are still to be inspected in the current pass over all endpoints.
         self._due: list[EndpointId] = []
-        self._batch_at = 0.0  # when the next batch of endpoints is due for inspection
+        self._batch_at = -math.inf  # when the latest batch of endpoints was inspected
         # Endpoints whose fault was seen once, and is reported if the next check sees it again.
         self._suspects: list[EndpointId] = []
         self._faults: dict[EndpointId, str] = {}  # the reported faults, least recently inspected first
@@ -92,12 +94,15 @@ class LocalChecks:
         Returns an empty list if the previous batch was less than BATCH_EVERY_S ago.
         """
         cluster = self._cluster
-        if cluster.now() < self._batch_at:
+        waited = cluster.now() - self._batch_at
+        if waited < BATCH_EVERY_S:
             return []
-        self._batch_at = cluster.now() + BATCH_EVERY_S
-        due = self._due or [*cluster.attachments]
-        self._due = due[BATCH:]
-        return [*dict.fromkeys([*itertools.islice(self._faults, BATCH), *due[:BATCH]])]
+        self._batch_at = cluster.now()
+        # On a busy host the housekeeping rounds are further apart, which can double the pause.
+        size = max(BATCH, math.ceil(len(cluster.attachments) * min(waited, 2 * BATCH_EVERY_S) / PASS_S))
+        due = self._due if len(self._due) >= size else [*self._due, *cluster.attachments]
+        self._due = due[size:]
+        return [*dict.fromkeys([*itertools.islice(self._faults, BATCH), *due[:size]])]
 
     async def _inspect(self, ids: Sequence[EndpointId]) -> dict[EndpointId, str]:
         """Return each endpoint's fault, or "" if it has none. Other kernel work can run between batches."""

@@ -20,6 +20,9 @@ def read_at(link: netlink.Netlink, nsid: int, index: int, *, up: bool = True) ->
     if isinstance(answer, KernelError):
         return None
     there = linkdump.parse(answer)
-    found = addresses.parse(link.dump(addresses.dump_request(nsid=nsid), settled=False))
+    try:
+        found = addresses.parse(link.dump(addresses.dump_request(nsid=nsid, ifindex=index), settled=False))
+    except KernelError:  # the device or its namespace was deleted just now
+        return None
     ips = dict.fromkeys(text_ip(each.ip) for each in found if each.ifindex == index)
     return PeerDevice(there.name, up and there.up, tuple(ips), there.mac, there.peer)

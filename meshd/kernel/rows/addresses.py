@@ -60,10 +60,10 @@ def delete(addrs: Iterable[Addr], index: Mapping[str, int]) -> list[bytes]:
     return [request(RTM_DELADDR, 0, addr, index[addr.dev]) for addr in addrs]
 
 
-def dump_request(family: int = socket.AF_UNSPEC, *, nsid: int | None = None) -> bytes:
-    """Pack a dump request, for the namespace with the id ``nsid`` if one is given."""
+def dump_request(family: int = socket.AF_UNSPEC, *, nsid: int | None = None, ifindex: int = 0) -> bytes:
+    """Pack a dump request, for the namespace with the id ``nsid`` and the device ``ifindex`` if given."""
     there = b"" if nsid is None else frames.s32(IFA_TARGET_NETNSID, nsid)
-    return frames.request(RTM_GETADDR, 0, IFADDRMSG.pack(family, 0, 0, 0, 0) + there)
+    return frames.request(RTM_GETADDR, 0, IFADDRMSG.pack(family, 0, 0, 0, ifindex) + there)
 
 
 class AddressInfo(NamedTuple):

@@ -1,9 +1,9 @@
-"""Containers' interfaces are inspected at a rate that does not depend on how many there are, or are broken."""
+"""Containers' interfaces are inspected in batches, and each of them within five minutes."""
 
 import pytest
 
 from meshd.model import Attachment, Endpoint
-from meshd.monitor.local import BATCH, BATCH_EVERY_S, BROKEN_ENDPOINT, LocalChecks
+from meshd.monitor.local import BATCH, BATCH_EVERY_S, BROKEN_ENDPOINT, PASS_S, LocalChecks
 from meshd.plan.objects import PeerDevice
 from tests.support.cluster import BOOT
 from tests.support.world import World
@@ -33,23 +33,32 @@ class Containers:
         self.read.append(port)
         return PeerDevice("eth0", port not in self.down, (), bytes(6), 1)
 
-    async def wait(self, seconds):
+    async def wait(self, seconds, round_s=ROUND_S):
         """Run the periodic check for so long, and return the alarm's text."""
-        for _ in range(int(seconds / ROUND_S)):
+        for _ in range(int(seconds / round_s)):
             await self.checks.run()
-            self.world.time += ROUND_S
+            self.world.time += round_s
         return self.host.alarms.get(BROKEN_ENDPOINT.code, "")
 
 
 @pytest.mark.parametrize("broken", [0, 1000])
-async def test_a_thousand_containers_are_read_no_faster_than_a_few(broken):
+async def test_a_thousand_containers_are_read_about_once_in_a_pass(broken):
     containers = Containers(1000)
     containers.down = {f"mh{number}" for number in range(broken)}
     await containers.checks.run(thorough=True)
     assert len(containers.read) == 1000
     containers.read.clear()
-    assert bool(await containers.wait(10 * BATCH_EVERY_S)) == bool(broken)
-    assert 10 * BATCH <= len(containers.read) <= 10 * BATCH * (2 if broken else 1)
+    assert bool(await containers.wait(PASS_S)) == bool(broken)
+    assert 1000 <= len(containers.read) <= 1200
+
+
+@pytest.mark.parametrize(("count", "round_s"), [(9, 5), (81, 5), (333, 5), (333, 29), (333, 30)])
+async def test_no_container_is_left_out_of_a_pass_however_far_apart_the_rounds_are(count, round_s):
+    containers = Containers(count)
+    for _ in range(4):
+        containers.read.clear()
+        await containers.wait(PASS_S + 2 * BATCH_EVERY_S, round_s)
+        assert len({*containers.read}) == count
 
 
 async def test_every_container_gets_its_turn_and_only_a_lasting_fault_is_reported():
