@@ -1,5 +1,6 @@
 """``meshctl status``: summarises the health of this host and the cluster, with a remedy for each problem."""
 
+import shlex
 from typing import Any
 
 import click
@@ -12,7 +13,6 @@ from meshctl.table import coloured_state, measure, pairs, printable
 DRIFT = ("missing", "stale")
 DRAINING = "accepts no new endpoints until you run meshctl undrain"
 SHOWN = 5  # maximum number of hosts named in one line
-GOSSIP_PORT = 7947  # the default, for a member whose port is not known
 
 
 @click.command()
@@ -48,16 +48,15 @@ def _troubles(client: Client, found: dict[str, Any]) -> list[str]:
     """Return one line per problem, with its category, description and remedy."""
     lines = []
     if not found.get("ready"):
-        lines.append("starting: meshd is not ready; if this persists: journalctl -u meshd -n 20")
+        lines.append("starting: meshd is not ready; if this persists: systemctl status meshd")
     cluster, kernel = found.get("cluster") or {}, found.get("kernel") or {}
     if cluster.get("failed") or cluster.get("suspect"):
         members = client.get("members")
         if failed := _names(members, "failed"):
-            ports = {each.get("port") or GOSSIP_PORT for each in members if each.get("state") == "failed"}
+            first, *others = _failed_hosts(members)
             lines.append(
-                f"failed: {failed}: start meshd there, or open UDP and TCP "
-                f"{', '.join(sorted(map(printable, ports)))} in both directions; "
-                f"if it is permanently off: {forget_command(_failed_host(members))}"
+                f"failed: {failed}: to find the cause, run: meshctl ping {shlex.quote(first)}; "
+                f"if it is permanently off: {forget_command('HOST' if others else first)}"
             )
         if suspect := _names(members, "suspect"):
             lines.append(f"suspect: {suspect}: not responding; check again in a few seconds")
@@ -67,14 +66,11 @@ def _troubles(client: Client, found: dict[str, Any]) -> list[str]:
     return lines + [f"health: {printable(line)}" for line in found.get("health") or []]
 
 
-def _failed_host(members: list[dict[str, Any]]) -> str:
-    """Return the argument for `meshctl forget`: the failed host's name, or its id if the name is ambiguous.
-
-    If several hosts have failed, return the placeholder HOST.
-    """
-    first, *others = [each for each in members if each.get("state") == "failed"]
-    namesakes = sum(each.get("name") == first.get("name") for each in members)
-    return "HOST" if others else printable(first.get("name" if namesakes == 1 else "id"))
+def _failed_hosts(members: list[dict[str, Any]]) -> list[str]:
+    """Return each failed host as an argument for a command: its name, or its id if the name is ambiguous."""
+    names = [each.get("name") for each in members]
+    failed = [each for each in members if each.get("state") == "failed"]
+    return [printable(each.get("name" if names.count(each.get("name")) == 1 else "id")) for each in failed]
 
 
 def _names(members: list[dict[str, Any]], state: str) -> str:

@@ -4,7 +4,7 @@ import pytest
 
 from tests.support.answers import ILL, STATUS
 
-REMEDY = "start meshd there, or open UDP and TCP 7947 in both directions; if it is permanently off: meshctl forget HOST --fenced"
+REMEDY = "to find the cause, run: meshctl ping host2; if it is permanently off: meshctl forget HOST --fenced"
 
 
 def test_all_is_well_in_one_line(daemon, meshctl):
@@ -32,7 +32,7 @@ def test_each_thing_that_is_wrong_is_named_with_its_remedy(daemon, meshctl):
         0,
         [
             "host1 has 5 problems; 2 hosts alive, 4 networks, 1 endpoint",
-            "starting: meshd is not ready; if this persists: journalctl -u meshd -n 20",
+            "starting: meshd is not ready; if this persists: systemctl status meshd",
             "failed: host2, host3, host4, host5, host6 and 2 more (meshctl members): " + REMEDY,
             "suspect: host9: not responding; check again in a few seconds",
             "kernel: 2 missing, 1 stale: meshd repairs this within a minute; if it persists: meshctl diff",
@@ -105,10 +105,6 @@ def test_the_remedy_names_a_single_failed_host_unambiguously(daemon, meshctl, ot
         {"name": "host2", "id": "b2b2", "state": "failed"},
     ]
     daemon.answers |= {"GET /v1/status": (200, ILL), "GET /v1/members": (200, members)}
-    assert f"meshctl forget {named} --fenced" in meshctl("status").stdout
-
-
-def test_the_port_to_open_is_the_failed_hosts_own(daemon, meshctl):
-    daemon.answers["GET /v1/status"] = (200, ILL)
-    daemon.answers["GET /v1/members"] = (200, [{"name": "host2", "state": "failed", "port": 8000}])
-    assert "open UDP and TCP 8000 in both directions" in meshctl("status").stdout
+    assert (
+        f"ping {named}; if it is permanently off: meshctl forget {named} --fenced" in meshctl("status").stdout
+    )
