@@ -26,7 +26,8 @@ async def serve(cluster: Cluster) -> None:
         listener = sockets.bind(Address(at.host, at.port), socket.SOCK_STREAM)
     except OSError as error:
         summary = f"metrics are not served at {at.host} port {at.port}: {error.strerror}"
-        cluster.alarms.report(ALARM(summary, "set [metrics] listen"))
+        hint = "set [metrics] listen to a free port at an address of this host, then"
+        cluster.alarms.report(ALARM(summary, hint, remedy="systemctl restart meshd"))
         return
 
     async def handle(request: Request) -> Response:

@@ -17,6 +17,7 @@ from meshd.diagnose import hostsurvey, kubernetes
 from meshd.errors import KernelError, MeshdError
 from meshd.hosts import queries
 from meshd.hosts.health import problems
+from meshd.hosts.peers import NO_TCP
 from meshd.model import HostId, text_first
 from meshd.monitor.local import LocalChecks
 from meshd.networks import encryption
@@ -73,8 +74,9 @@ def agreement(cluster: Cluster) -> Finding:
         return Finding("agreement", OK, "no other live host to compare with")
     if since < AGREED_S:
         return Finding("agreement", OK, f"records matched another host's {max(since, 0):.0f} s ago")
+    other = min(cluster.host_name(host) for host in cluster.alive() if host != cluster.me)
     detail = "records have not matched any other host's for a minute: TCP to the other hosts may be blocked"
-    return Finding("agreement", WARN, detail, "meshctl events")
+    return Finding("agreement", WARN, detail, shell.meshctl("ping", other))
 
 
 def versions(tables: Tables) -> Finding:
@@ -90,7 +92,8 @@ def versions(tables: Tables) -> Finding:
             "versions", WARN, f"{names}: this version cannot receive a new key; upgrade meshd there"
         )
     if others:
-        return Finding("versions", WARN, f"{__version__} here, {', '.join(sorted(others))} elsewhere")
+        detail = f"{__version__} here, {', '.join(sorted(others))} elsewhere; upgrade the older hosts"
+        return Finding("versions", WARN, detail)
     return Finding("versions", OK, __version__)
 
 
@@ -129,8 +132,10 @@ def room(cluster: Cluster) -> Finding:
 def loop(cluster: Cluster) -> Finding:
     """Check the event loop's lag."""
     worst = cluster.lag.worst_s(cluster.now())
-    state = OK if worst < LAG_S else WARN
-    return Finding("daemon", state, f"event loop lag of at most {worst * 1000:.0f} ms in the last minute")
+    detail = f"event loop lag of at most {worst * 1000:.0f} ms in the last minute"
+    if worst < LAG_S:
+        return Finding("daemon", OK, detail)
+    return Finding("daemon", WARN, f"{detail}: the host may be overloaded", "top -b -n 1 | head -n 20")
 
 
 LOOKED_AT: tuple[Callable[[Cluster], Finding], ...] = (
@@ -138,8 +143,8 @@ LOOKED_AT: tuple[Callable[[Cluster], Finding], ...] = (
 )  # fmt: skip
 
 
-async def clocks(cluster: Cluster) -> Finding:
-    """Compare this host's clock with those of up to CLOCKS_ASKED other hosts."""
+async def ask_others(cluster: Cluster) -> list[Finding]:
+    """Ask up to CLOCKS_ASKED other hosts for the time, to check both the clock and TCP."""
     others = [host for host in cluster.alive() if host != cluster.me][:CLOCKS_ASKED]
     off: dict[str, float] = {}
 
@@ -154,15 +159,19 @@ async def clocks(cluster: Cluster) -> Finding:
     async with trio.open_nursery() as nursery:
         for host in others:
             nursery.start_soon(compare, host)
-    if not off:
-        return (
-            Finding("clock", OK, "no other host to compare with")
-            if not others
-            else Finding("clock", WARN, "no other host answers queries over TCP")
-        )
+    found = [_clocks(off)]
+    if cluster.alarms.is_active(NO_TCP):
+        return found  # the alarm is listed as this check's finding
     if silent := sorted({*map(cluster.host_name, others)} - off.keys()):
         detail = f"{text_first(silent, NAMED_MAX)}: no answer to queries over TCP"
-        return Finding("clock", WARN, detail, shell.meshctl("ping", silent[0]))
+        return [*found, Finding(NO_TCP.check, WARN, detail, shell.meshctl("ping", silent[0]))]
+    return [*found, Finding(NO_TCP.check, OK, f"{len(off)} of {len(others)} queried hosts answered")]
+
+
+def _clocks(off: dict[str, float]) -> Finding:
+    """Judge by how many seconds the named hosts' clocks are ahead of this host's."""
+    if not off:
+        return Finding("clock", OK, "no other host to compare with")
     name, most = max(off.items(), key=lambda each: abs(each[1]))
     if abs(most) >= CLOCK_OFF_S:
         return Finding("clock", WARN, f"{most:+.1f} s relative to {name}", "timedatectl status")
@@ -190,7 +199,7 @@ async def examine(cluster: Cluster) -> list[Finding]:
     if unnoticed := await _unnoticed(cluster):
         found = [unnoticed if each.check == unnoticed.check else each for each in found]
     found += await hostsurvey.findings(cluster)
-    found += [await clocks(cluster), *watched(cluster)]
+    found += [*await ask_others(cluster), *watched(cluster)]
     found += [
         Finding(check.name, OK if check.passed else WARN, check.detail, check.remedy)
         for check in kubernetes.checks(cluster)

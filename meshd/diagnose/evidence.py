@@ -21,7 +21,7 @@ from meshd.diagnose.facts import Answer, End, Facts, HexId, Interface, Seen, Sur
 from meshd.diagnose.inside import from_sight
 from meshd.diagnose.routing import Packet
 from meshd.errors import BadRequest, KernelError, MeshdError
-from meshd.hosts import checksums
+from meshd.hosts import checksums, mtuwatch
 from meshd.kernel.firewall import packetwatch
 from meshd.model import HOST_NETNS, HostId, Kind, text_ip
 from meshd.networks import encryption
@@ -39,9 +39,6 @@ WATCHED_S = 20.0  # packet tracing stops after this long, even if the requesting
 # they span more than 1 s, so that the kernel retries ARP meanwhile.
 PROBES, PROBE_EVERY_S = 32, 0.033
 TRANSLATED_MAX = 16
-MEASURED_TRIES = 140
-# How often to check whether the path MTU test is done. It takes one round trip, or seconds on a low-MTU path.
-MEASURED_EVERY_S = 0.05
 ANSWER_S = 3.5  # timeout of a TCP probe; the kernel gives up resolving a neighbour after 3 s
 IP_TRANSPARENT, IPV6_TRANSPARENT = 19, 75  # linux/in.h, linux/in6.h
 SO_BINDTODEVICE = 25  # asm-generic/socket.h
@@ -121,7 +118,8 @@ def flows(cluster: Cluster, asked: Question) -> dict[str, list[str]]:
     "out" is the probes from source to target inside VXLAN, and "back" is the reverse. Each direction also has
     "*_counted" (the daemon's own probes), "*_bare" (not encapsulated), "*_arp" (the sender's ARP), "gossip_*"
     and "sealed_*" (WireGuard packets). "control_out" and "control_in" are this host's TCP connections to the
-    other daemon, and "host_arp" is ARP between the two hosts.
+    other daemon, "control_asked" is that daemon's connections to this host, and "host_arp" is ARP between the
+    two hosts.
     """
     found: dict[str, list[str]] = {}
     source, target = asked.ends
@@ -149,7 +147,8 @@ def flows(cluster: Cluster, asked: Question) -> dict[str, list[str]]:
         for kind, (address, here, there) in _ports(cluster, asked).items():
             found[f"{kind}_{word}"] = [packetwatch.between_hosts(address, there if sent else here, sent=sent)]
     if gossip := _ports(cluster, asked).get("gossip"):
-        address, _, port = gossip
+        address, own_port, port = gossip
+        found["control_asked"] = [packetwatch.connections_from(address, own_port)]
         found["control_out"] = [packetwatch.connections(address, port, sent=True)]
         found["control_in"] = [packetwatch.connections(address, port, sent=False)]
         found["host_arp"] = packetwatch.resolution_with(address)
@@ -200,7 +199,7 @@ async def look(cluster: Cluster, asked: Question) -> Facts:
     async with trio.open_nursery() as nursery:
         nursery.start_soon(note, "interfaces", _interfaces, cluster, asked)
         if other not in ("", cluster.me.hex()):
-            nursery.start_soon(note, "carried", _carried, cluster, bytes.fromhex(other))
+            nursery.start_soon(note, "carried", mtuwatch.measure, cluster, bytes.fromhex(other))
         if asked.watch:
             nursery.start_soon(note, "rows", _rows, cluster, asked)
             nursery.start_soon(_send_probes, cluster, asked)
@@ -353,26 +352,19 @@ async def _rows(cluster: Cluster, asked: Question) -> tuple[str, ...]:
 _WORD = re.compile(r"[\w:.]+")
 
 
-async def _carried(cluster: Cluster, host: HostId) -> int:
-    """Measure the path MTU to a host. Return 0 if the host does not answer."""
-    node = cluster.node
-    node.measure_path(host, cluster.now())
-    cluster.gossip.pump()
-    for _ in range(MEASURED_TRIES):
-        if not node.measuring(host):
-            break
-        await trio.sleep(MEASURED_EVERY_S)
-    return node.carries(host)
-
-
-async def _send_probes(tables: Tables, asked: Question) -> None:
+async def _send_probes(cluster: Cluster, asked: Question) -> None:
     """Send UDP probes through the tunnel, using the local container's address as their source.
 
     They take the same path as the container's own packets, so tracing them shows where packets are lost. They
     never reach the remote container, because the remote bridge does not know this bridge's MAC.
+
+    Also connect to the other daemon, so that the trace shows where TCP is dropped.
     """
-    source, target = asked.ends if _is_here(tables, asked.ends[0]) else reversed(asked.ends)
-    crosses = _is_here(tables, source) and target.host not in ("", source.host)
+    other = bytes.fromhex(asked.other(cluster.me).host)
+    if other != cluster.me and (address := cluster.node.address_of(other)) is not None:
+        cluster.background(cluster.streams.check, other, address)
+    source, target = asked.ends if _is_here(cluster, asked.ends[0]) else reversed(asked.ends)
+    crosses = _is_here(cluster, source) and target.host not in ("", source.host)
     for _ in range(PROBES):
         if crosses:
             with suppress(OSError), _as(source.ip, names.bridge(bytes.fromhex(asked.network))) as sock:

@@ -65,6 +65,19 @@ def follow_gossip(path: Path, sender: End, receiver: End, direction: str) -> Ite
     return first(journey.between_hosts(f"gossip_{direction}", traffic, traffic.label, "control"))
 
 
+def follow_tcp(path: Path, sender: End, receiver: End) -> Iterator[Step]:
+    """Name the firewall rules that drop one daemon's TCP connections to the other, or the replies."""
+    near, far = Place(sender.host_name), Place(receiver.host_name)
+    here, there = (path.underlays.get(end.host, Underlay()).address for end in (sender, receiver))
+    what, came = f"TCP connections from {near} to {far}", path.seen(receiver, "control_asked")
+    yield from causes.dropped(near, path.seen(sender, "control_out"), what, Traffic.of("to", there))
+    yield from causes.banned(far, came, what, "from")
+    yield from causes.dropped(far, came, what, Traffic.of("from", here))
+    if came.stages and "taken" not in came.stages:
+        yield from causes.legacy(far, path.survey(receiver), what, Traffic.of("from", here), *NOT_INPUT)
+    yield from causes.dropped(near, path.seen(sender, "control_in"), what, Traffic.of("from", there))
+
+
 def cut_off(path: Path, end: End, other: End) -> Iterator[Step]:
     """Use the evidence from ``end``'s host to explain why that host cannot reach ``other``'s host."""
     journey, host = _Journey(path, end, other, "out"), Place(end.host_name)

@@ -17,6 +17,7 @@ from meshd.diagnose import causes, journey
 from meshd.diagnose.causes import Place
 from meshd.diagnose.facts import Device, End, Path, Seen, Silence, State, Step, Survey, Underlay, Verdict
 from meshd.plan.tunnel import ENABLE_IPV6
+from meshd.state.networks.encrypted import PADDED_TO
 
 AWAY = ("left", "forgotten")
 # Starts each message about a missing accept rule that meshd needs in another program's firewall.
@@ -80,6 +81,7 @@ def judge_hosts(path: Path, rtt_ms: float | None, *, endpoint: bool) -> Verdict:
     steps = [*_membership(path)]
     if not steps:
         steps = [*_gossip(path), *_tunnel(path), *_tunnel_probes(path), *_loss(path), *_widths(path)]
+        steps += _tcp(path)
         if not path.tunnelled and path.source.host != path.target.host:
             why = "not tried: no overlay has endpoints on both hosts"
             steps.append(Step(f"UDP {path.vxlan_port}", "unknown", why))
@@ -405,7 +407,9 @@ def _widths(path: Path) -> Iterator[Step]:
         way = f"the path from {end.host_name} to {other.host_name} carries {carried} bytes"
         if carried < needed:
             yield from _small_bursts(path)
-            remedy = f"widen the path, or make the network anew with --mtu {carried - path.overhead}"
+            excess = needed - min(path.of(each).carried or carried for each in (end, other))
+            excess += -excess % PADDED_TO if path.wireguard_port else 0
+            remedy = f"widen the path, or make the network anew with --mtu {path.mtu - excess}"
             what = f"{way}, and {path.network} needs {needed}"
             for host, uplink in _rate_limited(path)[:1]:
                 what += (
@@ -597,6 +601,19 @@ def _unknown(path: Path, name: str, what: str, steps: list[Step]) -> Step:
     if listed := ", ".join(filter(None, ruled_out)):
         detail += f"; ruled out: {listed}"
     return Step(name, "wrong", detail, lost.host, lost.remedy or "watch the packets with meshctl capture")
+
+
+def _tcp(path: Path) -> Iterator[Step]:
+    """Check that each daemon can open a TCP connection to the other."""
+    source, target = path.source, path.target
+    if source.host == target.host or not path.told(target):
+        return
+    yield from journey.first(journey.follow_tcp(path, source, target))
+    yield from journey.first(journey.follow_tcp(path, target, source))
+    if path.relayed:
+        port = f"TCP {path.gossip_port}"
+        what = f"{source.host_name} cannot connect to {port} of {target.host_name}, although a third host can"
+        yield Step(port, "wrong", what, "", f"open {port} in the firewalls on and between the two hosts")
 
 
 def _gossip(path: Path) -> Iterator[Step]:

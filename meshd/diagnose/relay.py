@@ -19,6 +19,7 @@ from meshd.hosts import queries
 from meshd.kernel.firewall.packetwatch import PROBE_PORT
 from meshd.model import HostId
 from meshd.runtime.cluster import Cluster
+from meshd.swim.members import State
 
 T = TypeVar("T")
 
@@ -88,16 +89,21 @@ class Hosts:
         return found
 
     async def _loses_packets(self, host: str) -> bool:
-        """Try many connections to ``host``, and return whether several are lost while others are answered."""
-        address, lost = self._cluster.node.address_of(bytes.fromhex(host)), 0
+        """Try many connections to ``host``, and return whether several are lost while others succeed.
+
+        Refusals are no evidence of loss: the kernel limits the rate of a firewall's ICMP rejections, so most
+        rejected connections get no answer.
+        """
+        address, lost, accepted = self._cluster.node.address_of(bytes.fromhex(host)), 0, 0
         if address is None:
             return False
 
         async def attempt() -> None:
-            nonlocal lost
+            nonlocal lost, accepted
             try:
                 with suppress(ConnectionRefusedError), trio.fail_after(ATTEMPT_S):
                     await _connect(address.host, address.port)
+                    accepted += 1
             except (OSError, trio.TooSlowError):
                 lost += 1
 
@@ -105,7 +111,7 @@ class Hosts:
             for _ in range(ATTEMPTS):
                 nursery.start_soon(attempt)
                 await trio.sleep(ATTEMPT_EVERY_S)
-        if LOSS_MIN <= lost < ATTEMPTS:
+        if accepted and lost >= LOSS_MIN:
             self.connections_lost = lost, ATTEMPTS
         return self.connections_lost is not None
 
@@ -166,26 +172,29 @@ async def _closed(cluster: Cluster, host: HostId) -> Silence | None:
 
 
 async def _only_port_blocked(cluster: Cluster, host: HostId) -> Silence | None:
-    """Test whether a host that is silent on its gossip port answers on another TCP port.
+    """Test whether a host that is silent on its gossip port answers on another TCP port, or over UDP.
 
     If it does, return a diagnosis that blames a firewall. Otherwise return None.
     """
     if (address := cluster.node.address_of(host)) is None:
         return None
+    name, back = cluster.host_name(host), shell.meshctl("ping", cluster.host_name(cluster.me))
+    there = f"between the hosts; to check {name}'s firewall, there: {back}"
     try:
         with suppress(ConnectionRefusedError):
             await _connect(address.host, PROBE_PORT)
     except (OSError, trio.TooSlowError):
-        return None
-    name, back = cluster.host_name(host), shell.meshctl("ping", cluster.host_name(cluster.me))
+        member = cluster.members.get(host)
+        heard = member.last_seen if member is not None and member.state == State.ALIVE else None
+        if heard is None or cluster.now() - heard > 2 * CONNECT_S:
+            return None
+        why = f"{address} does not answer over TCP, although {name}'s gossip arrives: a firewall may drop TCP"
+        return Silence(why, f"open TCP port {address.port} {there}", host_runs=True, timed_out=True)
     why = (
         f"{address} does not answer, although that address answers on another port: "
         f"{name} seems to be up, and a firewall probably drops port {address.port}"
     )
-    remedy = (
-        f"open UDP and TCP port {address.port} between the hosts; to check {name}'s firewall, there: {back}"
-    )
-    return Silence(why, remedy, host_runs=True, timed_out=True)
+    return Silence(why, f"open UDP and TCP port {address.port} {there}", host_runs=True, timed_out=True)
 
 
 async def _connect(ip: str, port: int) -> None:

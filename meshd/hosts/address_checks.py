@@ -37,7 +37,8 @@ def families(me: Member, others: Iterable[Member]) -> Alarm | None:
     return FAMILIES(
         f"this host has an {here} address and cannot reach these hosts, which have {there} addresses: "
         f"{_listed(apart)}",
-        "set [gossip] bind to the same address family on all hosts",
+        "set [gossip] bind to the same address family on all hosts, then run where you changed it",
+        remedy="systemctl restart meshd",
     )
 
 

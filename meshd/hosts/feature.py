@@ -19,10 +19,10 @@ from meshd.hosts.address_checks import AddressChecks
 from meshd.hosts.checksums import Offload
 from meshd.hosts.expiry import Expiry
 from meshd.hosts.exposure import EXPOSED, exposed, secrets
-from meshd.hosts.mtuwatch import MtuWatch
+from meshd.hosts.mtuwatch import MtuWatch, narrowest
 from meshd.hosts.own_record import OwnRecord
 from meshd.hosts.ownaddress import OwnAddress
-from meshd.hosts.peers import ALONE, NAMESAKES, NoPeersWatch, namesakes
+from meshd.hosts.peers import ALONE, NAMESAKES, NoPeersWatch, check_tcp, namesakes
 from meshd.hosts.ringkeys import RingFile
 from meshd.hosts.routes import ROUTES
 from meshd.model import Forgotten, Kind
@@ -98,6 +98,7 @@ def _hooks(cluster: Cluster) -> Hooks:
             Job(partial(admission_checks.look, cluster)),
             Job(partial(operators.look, cluster)),
             Job(check_addresses),
+            Job(partial(check_tcp, cluster)),
             Job(lambda: cluster.alarms.update(reinstalled.REPLACED, reinstalled.unsettled(cluster))),
             Job(record.uphold),
             Job(partial(ring_file.keep, cluster)),
@@ -115,6 +116,7 @@ def _hooks(cluster: Cluster) -> Hooks:
             "tokens": partial(invitations.list_asked, cluster),
             "revoke-token": partial(invitations.revoke_asked, cluster),
             "paths": partial(paths.measured, cluster),
+            "narrowest": partial(narrowest, cluster),
         },
     )
 

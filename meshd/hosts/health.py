@@ -4,6 +4,7 @@ from collections.abc import Mapping
 
 import trio
 
+from meshd import shell
 from meshd.alarms import Alarm, AlarmKind
 from meshd.errors import KernelError
 from meshd.hosts.address_checks import unanswered
@@ -31,9 +32,18 @@ def problems(cluster: Cluster) -> list[Alarm]:
         here = [cluster.networks[id_] for id_ in cluster.networks_in_use() if id_ in cluster.networks]
         found += advice(cluster.forwarding, *(desired.outward(here, version) for version in (4, 6)))
     if trouble := cluster.gossip.trouble():
-        found.append(UNSENT(trouble))
+        found.append(_unsent(cluster, trouble))
     found += unanswered(cluster.members[cluster.me], cluster.members.values(), cluster.node.seen_at)
     return found
+
+
+def _unsent(cluster: Cluster, trouble: str) -> Alarm:
+    """Return the alarm about a datagram that the kernel refused to send to a member or a seed."""
+    for member in cluster.members.values():
+        if member.address == cluster.gossip.unsent_to and member.state != State.LEFT:
+            ping = shell.meshctl("ping", cluster.host_name(member.id))
+            return UNSENT(trouble, "to find the cause, run", remedy=ping)
+    return UNSENT(trouble, "check this host's routes and firewall")
 
 
 def health(cluster: Cluster) -> list[str]:
@@ -71,7 +81,8 @@ def check_disk(cluster: Cluster) -> None:
     """Raise or clear the disk alarm. While the disk is failing, make the writer retry."""
     if trouble := cluster.disk.trouble:
         summary = f"the state cannot be written to {cluster.settings.host.state_dir}: {trouble}"
-        cluster.alarms.report(DISK(summary, "until it is writable, nothing new can be created on this host"))
+        hint = "free space on that file system, or repair it: until then, nothing can be created on this host"
+        cluster.alarms.report(DISK(summary, hint))
         cluster.disk.recheck()
     else:
         cluster.alarms.clear(DISK)

@@ -1,4 +1,4 @@
-"""Warnings about peers: live hosts that share a name, and losing contact with all other hosts."""
+"""Warnings about peers: hosts that share a name, failing TCP, and losing contact with all other hosts."""
 
 from collections.abc import Iterable
 
@@ -7,10 +7,13 @@ from meshd.alarms import Alarm, AlarmKind
 from meshd.config import PEERS_NAMED_MAX, SOLITUDE_TOLD_S
 from meshd.model import text_first, text_id, text_ip
 from meshd.runtime.cluster import Cluster
-from meshd.swim.members import Member, State
+from meshd.swim.members import PARTICIPATES, Member, State
 
 NAMESAKES = AlarmKind("namesakes", check="identity", conflict=True)
 ALONE = AlarmKind("alone", check="peers")
+NO_TCP = AlarmKind("no-tcp", check="TCP")
+TCP_FAILURES = 3  # consecutive failed connections that raise the alarm; a peer's restart causes fewer
+TCP_RETRIES = 8  # the most peers to retry in one housekeeping round
 
 
 def namesakes(members: Iterable[Member]) -> Alarm | None:
@@ -32,8 +35,35 @@ def namesakes(members: Iterable[Member]) -> Alarm | None:
     return NAMESAKES(
         f"several hosts have the same name: {text_first(shared, PEERS_NAMED_MAX)}; "
         "only their ids distinguish them",
-        "give each host a unique hostname or [host] name, and restart meshd there",
+        "give each host a unique hostname or [host] name, then run there",
+        remedy="systemctl restart meshd",
     )
+
+
+def check_tcp(cluster: Cluster) -> None:
+    """Raise or clear the alarm about live peers that accept no TCP connection. Call periodically.
+
+    Only peers whose latest connection failed are tried again, so a healthy cluster sends nothing for this.
+    """
+    failures = cluster.streams.failures
+    for host in [*failures]:
+        if host not in cluster.members or cluster.members[host].state not in PARTICIPATES:
+            del failures[host]
+    for host in [*failures][:TCP_RETRIES]:
+        cluster.background(cluster.streams.check, host, cluster.members[host].address)
+    names = sorted(
+        cluster.host_name(host)
+        for host, count in failures.items()
+        if count >= TCP_FAILURES and cluster.members[host].state == State.ALIVE
+    )
+    if not names:
+        cluster.alarms.clear(NO_TCP)
+        return
+    summary = (
+        f"TCP connections to {text_first(names, PEERS_NAMED_MAX)} fail, although gossip over UDP works: "
+        "large updates and queries do not get through"
+    )
+    cluster.alarms.report(NO_TCP(summary, "to find the cause, run", remedy=shell.meshctl("ping", names[0])))
 
 
 class NoPeersWatch:

@@ -84,6 +84,7 @@ class Gossip:
         self._on_event = on_event
         self._timer = trio.CancelScope()
         self._unsent = (-math.inf, "")  # time and text of the last send error
+        self.unsent_to: Address | None = None  # the destination of the last datagram that could not be sent
         self.sent = self.received = self.send_errors = 0
         self._pumping = False
         # The tag of this host's session, which a datagram must carry to pass the socket filter.
@@ -156,6 +157,7 @@ class Gossip:
             self.sent += 1
         except OSError as error:  # full buffer or no route; gossip recovers as from any lost datagram
             self.send_errors += 1
+            self.unsent_to = address
             times, words = self.send_errors, error.strerror
             self._unsent = self.now(), f"a datagram to {address} could not be sent: {words}"
             if times & (times - 1) == 0:

@@ -10,7 +10,7 @@ sync opened by the host with the lower id continues.
 
 from collections import Counter, deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import asynccontextmanager, contextmanager, suppress
 from ipaddress import ip_address
 
 import structlog
@@ -67,6 +67,8 @@ class Streams:
         self._opened: set[HostId] = set()  # the peers with which a sync started by this host is running
         self._answered: Counter[HostId] = Counter()  # the number of running syncs that each peer opened
         self._under_way: set[trio.CancelScope] = set()
+        # For each peer, the number of consecutive TCP connections that failed; least recently tried first.
+        self.failures: dict[HostId, int] = {}
 
     async def serve(self) -> None:
         """Accept streams from peers until cancelled."""
@@ -226,6 +228,13 @@ class Streams:
         except FAILURES:
             return  # no answer: the failure detector will suspect the peer
 
+    async def check(self, peer: HostId, address: Address) -> None:
+        """Connect to ``peer`` only to find out whether TCP works. The result is in ``failures``."""
+        with suppress(*FAILURES):
+            async with self._open(peer, address) as conversation:
+                await conversation.send([Done()])
+                await anext(conversation, None)
+
     async def query(self, peer: HostId, address: Address, query: Query) -> list[Reply]:
         """Send ``peer`` a query on behalf of an operator, and return the replies.
 
@@ -249,9 +258,7 @@ class Streams:
         """Open a stream on which ``peer`` has authenticated."""
         self._outbound.acquire_nowait()
         try:
-            with trio.fail_after(STREAM_CONNECT_S):
-                here = self._listener.socket.getsockname()[0]  # the address by which peers know this host
-                stream = await trio.open_tcp_stream(address.host, address.port, local_address=here)
+            stream = await self._connect(peer, address)
             with self._droppable():
                 async with stream:
                     conversation = Conversation(stream, self._make(peer))
@@ -259,6 +266,17 @@ class Streams:
                     yield conversation
         finally:
             self._outbound.release()
+
+    async def _connect(self, peer: HostId, address: Address) -> trio.SocketStream:
+        try:
+            with trio.fail_after(STREAM_CONNECT_S):
+                here = self._listener.socket.getsockname()[0]  # the address by which peers know this host
+                stream = await trio.open_tcp_stream(address.host, address.port, local_address=here)
+        except FAILURES:
+            self.failures[peer] = self.failures.pop(peer, 0) + 1
+            raise
+        self.failures.pop(peer, None)
+        return stream
 
 
 class Conversation:

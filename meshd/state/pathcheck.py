@@ -30,10 +30,12 @@ def mismatches(
     networks: Mapping[NetworkId, Network],
     paths: Mapping[HostId, int],
     name_of: Callable[[HostId], str],
+    elsewhere: int = 0,
 ) -> list[Mismatch]:
     """List the MTU problems between this host and other live hosts, in a stable order.
 
-    ``paths`` holds the path MTU to each host for which it has been measured.
+    ``paths`` holds the path MTU to each host for which it has been measured. ``elsewhere`` is the smallest
+    path MTU that other hosts have measured, or 0. The advised MTU fits all of these paths.
     """
     mine = hosts.get(me)
     if mine is None:
@@ -51,9 +53,11 @@ def mismatches(
     takers = "VXLAN and WireGuard" if encrypted else "VXLAN"
     v6 = any(":" in subnet.cidr for subnet in largest.subnets)
     here = name_of(me)
-    for there, carried in sorted((name_of(host), paths[host]) for host in alive if host in paths):
+    measured = sorted((name_of(host), paths[host]) for host in alive if host in paths)
+    least = min([elsewhere or needed, *(carried for _, carried in measured)])
+    for there, carried in measured:
         if carried < needed:
-            room = carried - overlay_overhead(carried, mine.vtep, encrypted=encrypted)
+            room = least - overlay_overhead(least, mine.vtep, encrypted=encrypted)
             fitting = f"--mtu {room}" + (" and without IPv6" if v6 and room < MTU_MIN_V6 else "")
             text = (
                 f"the path from {here} to {there} carries {carried} bytes, but network {name} needs "

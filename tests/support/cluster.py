@@ -2,6 +2,7 @@
 
 from pathlib import Path
 from random import Random
+from types import SimpleNamespace
 
 from meshd.api import report
 from meshd.config import Settings
@@ -32,7 +33,8 @@ def build_cluster(
             me=me, facts=facts, incarnation=incarnation, store=store, keyring=keyring, trust=trust,
             entropy=entropy, rng=Random(1), now=now(), wall_offset_s=0.0,
         )  # fmt: skip
-        return Drivers(Unplugged(node, cluster.on_event, now), None, reconciler(cluster), None)
+        streams = SimpleNamespace(failures={})
+        return Drivers(Unplugged(node, cluster.on_event, now), streams, reconciler(cluster), None)
 
     return cls(
         me=me, settings=Settings(), source=Path("/nonexistent/meshd.toml"), store=store, disk=disk,

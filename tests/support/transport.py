@@ -14,6 +14,7 @@ class Unplugged:
     """Replaces the gossip socket. The node's events reach the cluster, and its datagrams stay in the node."""
 
     sent = received = send_errors = 0
+    unsent_to = None
 
     def __init__(self, node, on_event, now):
         self.node, self.now = node, now
@@ -90,7 +91,12 @@ class InstantStreams:
     """Delivers queries to the hosts of the world. Those in ``silent`` refuse the connection."""
 
     def __init__(self, cluster):
-        self.of, self.silent = cluster, set()
+        self.of, self.silent, self.failures = cluster, set(), {}
+
+    async def check(self, host, address):
+        count = self.failures.pop(host, 0)
+        if host in self.silent:
+            self.failures[host] = count + 1
 
     async def query(self, host, address, query):
         other = self.of.world.named(host)

@@ -449,5 +449,10 @@ def connections(peer: str, port: int, *, sent: bool) -> str:
     return f"{_peer(peer, sent=sent)} tcp {'dport' if sent else 'sport'} {port} tcp flags & (syn | rst) != 0"
 
 
+def connections_from(peer: str, port: int) -> str:
+    """Return an nft match for the SYNs that the host ``peer`` sends to this host's TCP ``port``."""
+    return f"{_peer(peer, sent=False)} tcp dport {port} tcp flags & syn != 0"
+
+
 def _peer(peer: str, *, sent: bool) -> str:
     return f"{'ip6' if ':' in peer else 'ip'} {'daddr' if sent else 'saddr'} {peer}"

@@ -18,6 +18,7 @@ from meshd.errors import ConfigError
 ELSEWHERE = (ipaddress.ip_address("192.0.0.8").packed, ipaddress.ip_address("100::1").packed)
 """Addresses that no host has (RFC 7600, RFC 6666), so only a default route matches them."""
 SEE = "`ip address` lists this host's addresses"
+REBIND = "set gossip.bind to another address or interface and run `systemctl restart meshd`"
 
 Source = Callable[[bytes, str], bytes | None]
 """Returns the kernel's source address for a destination, through the named interface or any ("").
@@ -71,7 +72,10 @@ def choose(wanted: AddressCriteria, held: Sequence[Held], source: Source) -> byt
     """Return the address to use. Raises ConfigError if none is available or the operator has to choose."""
     if wanted.address:
         if all(each.ip != wanted.address for each in held):
-            raise ConfigError(f"gossip.bind: no interface of this host has {wanted.bind}", SEE)
+            raise ConfigError(
+                f"gossip.bind: no interface of this host has {wanted.bind}",
+                f"{SEE}; assign that address to an interface, or {REBIND}",
+            )
         return wanted.address
     family = wanted.family or (_family(wanted.before) if wanted.before else 0)
     held = [each for each in held if family in (0, _family(each.ip)) and not each.loopback]
@@ -82,7 +86,10 @@ def choose(wanted: AddressCriteria, held: Sequence[Held], source: Source) -> byt
         return _on_nic(others, here, source)
     kind = f"IPv{family} address" if family else "address"
     if wanted.bind:
-        raise ConfigError(f"gossip.bind: this host has no interface {wanted.bind} with an {kind}", SEE)
+        raise ConfigError(
+            f"gossip.bind: this host has no interface {wanted.bind} with an {kind}",
+            f"{SEE}; assign it an address, or {REBIND}",
+        )
     if not (wanted.before and wanted.card):
         return _first(wanted, held, source, kind)
     if wanted.waited:
@@ -91,7 +98,7 @@ def choose(wanted: AddressCriteria, held: Sequence[Held], source: Source) -> byt
                 return way.ip
     raise ConfigError(
         f"{wanted.card} no longer has an {kind}",
-        "assign it an address, or set gossip.bind to another interface to use that one from now on",
+        f"assign it an address, or {REBIND}",
     )
 
 

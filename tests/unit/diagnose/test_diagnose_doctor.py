@@ -14,6 +14,8 @@ from meshd.model import Rank
 from tests.support.world import World
 from tests.unit.diagnose.asking import connected, ranked
 
+UNANSWERED = ("warn", "host2: no answer to queries over TCP", "meshctl ping host2")
+
 
 @pytest.mark.parametrize(
     ("off_s", "state", "detail"),
@@ -33,7 +35,7 @@ async def test_the_clock_that_is_most_off_is_named_whether_it_is_ahead_or_behind
         return clocks[host]
 
     monkeypatch.setattr(doctor.queries, "ask", ask)
-    found = await doctor.clocks(here)
+    found, _ = await doctor.ask_others(here)
     assert (found.state, found.detail) == (state, detail)
 
 
@@ -61,7 +63,7 @@ def test_failed_hosts_are_named_in_order_and_the_first_is_to_be_pinged():
         (1, 900, ("ok", "no other live host to compare with")),
         (2, -2, ("ok", "records matched another host's 0 s ago")),
         (2, 59, ("ok", "records matched another host's 59 s ago")),
-        (2, 60, ("warn", "records have not matched any other host's for a minute: TCP to the other hosts may be blocked", "meshctl events")),
+        (2, 60, ("warn", "records have not matched any other host's for a minute: TCP to the other hosts may be blocked", "meshctl ping host2")),
     ],
 )  # fmt: skip
 def test_a_minute_without_agreement_is_a_warning(hosts, ago_s, line):
@@ -74,7 +76,7 @@ def test_a_minute_without_agreement_is_a_warning(hosts, ago_s, line):
     ("theirs", "key", "line"),
     [
         ((__version__, ""), b"k", ("ok", __version__)),
-        (("9.2", "9.1"), b"k", ("warn", f"{__version__} here, 9.1, 9.2 elsewhere")),
+        (("9.2", "9.1"), b"k", ("warn", f"{__version__} here, 9.1, 9.2 elsewhere; upgrade the older hosts")),
         (("9.2", "9.1"), b"", ("warn", "host2, host3: this version cannot receive a new key; upgrade meshd there")),
     ],
 )  # fmt: skip
@@ -123,30 +125,30 @@ def test_little_room_is_a_warning_and_no_folder_a_failure(disk, monkeypatch, tmp
 def test_a_daemon_that_was_a_second_late_is_a_warning(ms, state):
     (here,) = World().hosts
     here.lag.note(here.now(), ms / 1000)
-    assert doctor.loop(here) == Finding(
-        "daemon", state, f"event loop lag of at most {ms} ms in the last minute"
-    )
+    found = doctor.loop(here)
+    assert (found.check, found.state, bool(found.remedy)) == ("daemon", state, state == "warn")
+    assert found.detail.startswith(f"event loop lag of at most {ms} ms in the last minute")
 
 
 @pytest.mark.parametrize(
-    ("hosts", "silent", "line"),
+    ("hosts", "silent", "clock", "tcp"),
     [
-        (1, 0, ("ok", "no other host to compare with")),
-        (2, 1, ("warn", "no other host answers queries over TCP")),
-        (3, 1, ("warn", "host2: no answer to queries over TCP", "meshctl ping host2")),
-        (10, 0, ("ok", "within 0.1 s of 8 other hosts")),
+        (1, 0, "no other host to compare with", ("ok", "0 of 0 queried hosts answered")),
+        (2, 1, "no other host to compare with", UNANSWERED),
+        (3, 1, "within 0.1 s of 1 other hosts", UNANSWERED),
+        (10, 0, "within 0.1 s of 8 other hosts", ("ok", "8 of 8 queried hosts answered")),
     ],
 )
-async def test_the_clock_is_compared_with_some_of_those_that_answer(hosts, silent, line):
+async def test_a_host_that_does_not_answer_is_a_fault_of_tcp_and_not_of_the_clock(hosts, silent, clock, tcp):
     here, *others = connected(hosts)
     here.streams.silent = {host.me for host in others[:silent]}
-    assert await doctor.clocks(here) == Finding("clock", *line)
+    assert await doctor.ask_others(here) == [Finding("clock", "ok", clock), Finding("TCP", *tcp)]
 
 
 async def test_another_clock_is_compared_with_the_middle_of_the_round_trip():
     here, there = connected(2)
     here.wall_ms, there.wall_ms = iter([10_000, 16_000]).__next__, lambda: 15_000
-    assert await doctor.clocks(here) == Finding(
+    assert (await doctor.ask_others(here))[0] == Finding(
         "clock", "warn", "+2.0 s relative to host2", "timedatectl status"
     )
 
@@ -167,7 +169,7 @@ async def test_each_check_has_a_line_and_the_worst_come_first():
         here.alarms.report(kind("broken"))
     here.kernel.lacking = lambda: {"ipvlan": "ipvlan networks", "macvlan": "macvlan networks"}
     fine = (
-        "hosts", "agreement", "versions", "kernel", "room on disk", "daemon", "clock", "address", "peers", "identity", "keys",
+        "hosts", "agreement", "versions", "kernel", "room on disk", "daemon", "clock", "TCP", "address", "peers", "identity", "keys",
         "networks", "bridges", "other firewalls", "other programs", "neighbour tables", "checksums", "settings", "Docker",
         "endpoints", "conntrack",
     )  # fmt: skip
@@ -194,4 +196,4 @@ async def test_neither_records_nor_clock_are_compared_with_a_failed_host():
     here, there = connected(2)
     ranked(here, there, Rank.FAILED)
     assert doctor.agreement(here).detail == "no other live host to compare with"
-    assert (await doctor.clocks(here)).detail == "no other host to compare with"
+    assert (await doctor.ask_others(here))[0].detail == "no other host to compare with"

@@ -65,6 +65,30 @@ def test_a_narrow_path_is_told_of_once_and_once_more_when_it_is_mended():
     assert told == [(0, []), (1, begun), (1, begun), (0, [*begun, "mtu-mended"]), (0, [*begun, "mtu-mended"])]
 
 
+async def test_both_ends_of_a_path_advise_the_mtu_of_its_narrower_direction(nursery, autojump_clock):
+    world = World(2)
+    one, two = world.hosts
+    await create_network(one, NetworkRequest("blue"))
+    world.nursery = nursery
+    for host, other, mtu in ((one, two, 1400), (two, one, 1404)):
+        host.node.paths[other.me] = Path(other.me, mtu, 1500)
+        host.part(MtuWatch).look(host)
+    await trio.sleep(30)
+    for host in world.hosts:
+        (line,) = host.part(MtuWatch).lines()
+        assert line.endswith("--mtu 1350")
+        assert [each["kind"] for each in host.events.kept() if "mtu" in each["kind"]] == ["mtu-mismatch"]
+
+
+@pytest.mark.parametrize(("member", "advice"), [(True, "meshctl ping host2"), (False, "routes and firewall")])
+def test_a_send_error_says_where_to_look(member, advice):
+    host, other = World(2).hosts
+    host.gossip.trouble = lambda: "not sent"
+    host.gossip.unsent_to = host.members[other.me].address if member else None
+    (line,) = health.health(host)
+    assert line.endswith(advice)
+
+
 async def look_every_second(watch, seconds):
     for _ in range(int(seconds)):
         await trio.sleep(1)

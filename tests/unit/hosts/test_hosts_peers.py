@@ -4,9 +4,10 @@ import re
 
 import msgspec
 import pytest
+import trio.testing
 
 from meshd.config import SOLITUDE_TOLD_S
-from meshd.hosts.peers import NoPeersWatch, namesakes
+from meshd.hosts.peers import NO_TCP, TCP_FAILURES, NoPeersWatch, check_tcp, namesakes
 from meshd.model import Rank
 from meshd.swim.members import bearers
 from meshd.swim.suspicion import Suspicion
@@ -129,3 +130,27 @@ def test_shared_names_are_in_order_and_four_at_most():
     assert re.findall(r"(\w) \(", said) == ["a", "b", "c", "d"]
     assert ") and 1 more;" in said
     assert text_of(namesakes(reversed(world.hosts[0].members.values()))) == said
+
+
+@pytest.mark.parametrize("ends", ["repaired", "off"])
+async def test_tcp_is_retried_only_after_a_failure_and_a_lasting_failure_is_reported(nursery, ends):
+    world = World(3)
+    (here, two, three), world.nursery = world.hosts, nursery
+
+    async def rounds(count):
+        for _ in range(count):
+            check_tcp(here)
+            await trio.testing.wait_all_tasks_blocked()
+        return here.alarms.get(NO_TCP.code, "")
+
+    here.streams.silent = {two.me, three.me}
+    here.streams.failures[two.me] = 1
+    assert not await rounds(TCP_FAILURES - 1)
+    assert re.fullmatch("TCP connections to host2 fail, .*: meshctl ping host2", await rounds(1))
+    assert [*here.streams.failures] == [two.me]
+    if ends == "off":
+        world.down.add(two.me)
+    else:
+        here.streams.silent.clear()
+    assert not await rounds(2)
+    assert not here.streams.failures

@@ -175,3 +175,21 @@ async def test_after_a_host_has_moved_it_answers_at_its_new_address(nursery):
     await asking.probe(A, places[0], 3)
     assert told == [1, 2], "nobody listens at the former one"
     nursery.cancel_scope.cancel()
+
+
+async def test_failed_connections_are_counted_until_one_succeeds(nursery):
+    (listener,) = await trio.open_tcp_listeners(0, host="127.0.0.1")
+    answering = Streams(Gossip(A), lambda _: Channel.responder(A, A, RING, os.urandom), listener, nobody)
+    asking = Streams(
+        Gossip(B), lambda peer: Channel.initiator(B, B, RING, os.urandom, peer), listener, nobody
+    )
+    nursery.start_soon(answering.serve)
+    with trio.socket.socket() as closed:
+        await closed.bind(("127.0.0.1", 0))
+        for _ in range(2):
+            await asking.check(A, Address(*closed.getsockname()))
+    assert asking.failures == {A: 2}
+    await asking.check(A, Address(*listener.socket.getsockname()))
+    assert not asking.failures
+    assert not answering._node.counters
+    nursery.cancel_scope.cancel()

@@ -120,3 +120,7 @@ def test_findings_are_the_same_in_whatever_order_hosts_and_networks_are_known():
         ("narrow", ("host1", "host3"), 1300, 1500),
     ]
     assert "network red needs" in found[1].text
+
+
+def test_each_narrow_path_advises_the_mtu_that_fits_all():
+    assert [each.text.split()[-1] for each in check(paths=(1400, 1300))] == ["1250", "1250"]
