@@ -9,6 +9,7 @@ import pytest
 from meshctl.lab import wires
 from meshctl.lab.cluster import Lab
 from meshctl.lab.host import Host, wait_for
+from tests.lab.commands.advice import printed, run
 from tests.lab.labtools import Attached, no_ping_is_lost, released_package
 
 PINGS = 50
@@ -108,6 +109,7 @@ def test_a_host_that_the_released_version_put_at_its_public_address_goes_where_i
 
 
 @pytest.mark.long
+@pytest.mark.remedy("two-networks")
 def test_a_host_that_is_at_its_public_address_though_peers_are_private_says_so(lab: Lab) -> None:
     first, second = lab.hosts
     second_card(lab, first, second)
@@ -133,13 +135,15 @@ def test_a_host_that_is_at_its_public_address_though_peers_are_private_says_so(l
         f"host1 is at {private(first)}, on the network of eth1, but this host is at {second.address} (eth0)"
         in said()[0]
     )
-    second.stop()
-    second.configure(gossip={"bind": "eth1"})
-    second.start()
+    card, command = printed(second, r"both networks; set \[gossip\] bind to (\w+), .* then: (.*)")
+    second.configure(gossip={"bind": card})
+    run(second, command)
     for host in lab.hosts:
         wait_for("it is there", 45, lambda host=host: addresses(host)["host2"] == private(second))
         host.wait_alive(2)
     assert said() == []
+    here, there = pair(lab)
+    no_ping_is_lost([(here, there), (there, here)])
 
 
 @pytest.mark.long

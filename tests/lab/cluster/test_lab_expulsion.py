@@ -1,6 +1,7 @@
 """Real daemons: what an expelled host does through members that missed its expulsion, and how hosts get back
 in."""
 
+import re
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -8,6 +9,7 @@ import pytest
 
 from meshctl.lab.cluster import Lab
 from meshctl.lab.host import Host, wait_for
+from tests.lab.commands.advice import printed, run
 from tests.lab.keytools import MEET_S, alive, plug, primary, says, set_up_anew, together
 from tests.lab.labtools import Attached, no_ping_is_lost, reinstall
 
@@ -43,6 +45,7 @@ def owners(host: Host) -> set[str]:
     return {block["owner"] for block in host.get("networks", "blue")["blocks"]}
 
 
+@pytest.mark.remedy("withdrawn-networks", "invitation")
 def test_nothing_stands_that_an_expelled_host_did_through_a_member_that_missed_it(lab: Lab) -> None:
     first, thief, unaware, victim = lab.hosts
     for name in ("blue", "green"):
@@ -109,26 +112,36 @@ def test_nothing_stands_that_an_expelled_host_did_through_a_member_that_missed_i
     together(*lab.hosts)
 
 
+@pytest.mark.remedy("operators", "invitation")
 def test_hosts_get_back_in_after_the_key_and_the_operator_have_changed(lab: Lab) -> None:
     first, emptied, off, thief = lab.hosts
     off.stop()
     replaced = first.json("key", "operator", "--replace")
     (lab.dir / "operator-code").write_text(replaced["code"])
-    assert says(emptied, "different operator keys").endswith("meshctl key trust KEY")
+    trust = printed(emptied, "different operator keys.* does not belong to your code: (.*)")
     for host in (emptied, thief):
-        host.json("key", "trust", replaced["key"])
+        run(host, trust.replace("KEY", replaced["key"]))
+    wait_for("the warning ends", MEET_S, lambda: "operator keys" not in str(emptied.status()["health"]))
     first.json("expel", "host4", "--leave-out")
     wait_for("an honest daemon ends", MEET_S, lambda: not thief.alive)
 
     emptied.stop()
     reinstall(emptied)
     emptied.start()
-    says(emptied, "meshctl join TOKEN")
-    assert emptied.json("join", first.json("token")["token"])["members"]
+    join = printed(emptied, "get a new token with `meshctl token` on a member, then run here: (.*)")
+    run(emptied, join.replace("TOKEN", first.json("token")["token"]))
     off.start()
-    assert says(off, "operator's key that this host does not trust").endswith("meshctl key trust KEY")
-    off.json("key", "trust", replaced["key"])
+    show, trust = printed(
+        off, "does not trust .*; `(.*)` on a member shows the correct key; then run here: (.*)"
+    )
+    run(off, trust.replace("KEY", re.search("[0-9a-f]{64}", run(first, show))[0]))
     together(first, emptied, off)
+    first.json("network", "create", "blue")
+    web, db, cache = (container(host, "blue") for host in (first, emptied, off))
+    for host in (first, emptied, off):
+        host.wait_rows(web.mac, db.mac, cache.mac)
+        wait_for(f"{host.name} is well", MEET_S, lambda host=host: host.status()["health"] == [])
+    no_ping_is_lost([(web, db), (db, cache), (cache, web)])
 
 
 def test_a_forgotten_host_gets_no_later_key_and_still_stops(lab: Lab) -> None:

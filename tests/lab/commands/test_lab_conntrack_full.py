@@ -22,6 +22,7 @@ sys.stdin.read()
 
 
 @pytest.mark.long
+@pytest.mark.remedy("conntrack-full")
 @pytest.mark.guest
 @pytest.mark.skipif(
     os.environ.get("MESHD_PLATFORM") not in ("6.1", "6.12"), reason="the limit applies to the whole machine"
@@ -43,6 +44,7 @@ def test_a_full_conntrack_table_is_named_and_traffic_flows_after_the_remedy(tmp_
                 # A lab's hosts share the kernel, whose limit only the first namespace can set.
                 subprocess.run(command, shell=True, check=True)  # noqa: S602
                 wait_for("traffic flows", 30, lambda: site.flows(out))
+                wait_for("the warning ends", 60, lambda: command not in str(site.host.status()["health"]))
             finally:
                 LIMIT.write_text(before)
     finally:

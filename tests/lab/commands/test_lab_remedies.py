@@ -1,16 +1,4 @@
-"""The commands that `status` and `doctor` print are executed as printed, and the problem ends.
-
-Remedies that need a special setting are executed beside the tests of that setting:
-
-* ethtool: networks/test_lab_kinds.py
-* the conntrack limit: test_lab_conntrack_full.py
-* routes, bridge ports and IPv6 for WireGuard: test_lab_diagnosis.py
-* `meshctl detach`, `key trust` and `join`: cluster/test_lab_expulsion.py
-* `meshctl docker sync`: tests/real/test_real_docker_networks.py
-* firewalld, ufw and nft: tests/real/test_real_firewalls.py
-* `meshctl service update`: tests/real/test_real_docker_services.py
-* systemctl: tests/real/test_real_remedies.py
-"""
+"""The commands that `status` and `doctor` print are executed as printed, and the problem ends."""
 
 import json
 import os
@@ -25,6 +13,7 @@ from meshctl.lab.cluster import Lab
 from meshctl.lab.host import wait_for
 from meshctl.lab.ping import ping
 from tests.lab import wireguard
+from tests.lab.commands.advice import NOTICED_S, findings, new_site, printed, run, shown
 from tests.lab.commands.breakages import nft
 from tests.lab.commands.site import Site
 from tests.lab.labtools import reinstall
@@ -32,7 +21,6 @@ from tests.support.sockets import socket_in
 
 pytestmark = pytest.mark.long
 
-NOTICED_S = 90  # some checks run only every 30 seconds
 GATEWAY6 = wires.address(wires.GATEWAY_NUMBER, 6)
 OUT, OUT6 = "web 192.0.2.254", f"web {GATEWAY6}"
 
@@ -97,33 +85,26 @@ def site(lab3):
 @pytest.fixture
 def own_site(tmp_path):
     """A site for a test that removes hosts or networks."""
-    lab = Lab.up(3, tmp_path / "lab")
-    try:
-        yield Site(lab)
-    finally:
-        lab.down()
+    with new_site(tmp_path, 3) as made:
+        yield made
 
 
-def run(host, line):
-    done = host.run("sh", "-ec", line, timeout=300)
-    assert not done.returncode, f"{line}: {done.stdout}{done.stderr}"
-
-
-def findings(host, says):
-    return [
-        each
-        for each in host.get("doctor")
-        if each["state"] in ("warn", "fail") and re.search(says, each["detail"])
-    ]
-
-
-def printed(host, pattern):
-    """Wait until `meshctl status` prints a line that matches, and return the pattern's group."""
-    wait_for(f"status says {pattern}", NOTICED_S, lambda: re.search(pattern, host.meshctl("status").stdout))
-    return re.search(pattern, host.meshctl("status").stdout)[1]
-
-
-@pytest.mark.parametrize("name", CASES)
+@pytest.mark.parametrize(
+    "name",
+    [
+        pytest.param("forwarding", marks=pytest.mark.remedy("not-forwarding")),
+        pytest.param("ipv6 forwarding", marks=pytest.mark.remedy("not-forwarding")),
+        pytest.param("router advertisements", marks=pytest.mark.remedy("router-advertisements")),
+        pytest.param("exposed keys", marks=pytest.mark.remedy("exposed-secrets")),
+        pytest.param("legacy firewall", marks=pytest.mark.remedy("forward-chain")),
+        pytest.param("unconfirmed port", marks=pytest.mark.remedy("bridge-unconfirmed")),
+        pytest.param("seed's name", marks=pytest.mark.remedy("seeds")),
+        pytest.param("link down", marks=pytest.mark.remedy("underlay")),
+        pytest.param("blocked tunnel", marks=pytest.mark.remedy("broken-path")),
+        pytest.param("no backends", marks=pytest.mark.remedy("no-backends")),
+        "qdisc",
+    ],
+)
 def test_the_printed_command_ends_the_problem_or_shows_its_cause(site, name):
     case, host = CASES[name], site.host
     words = {"state": host.dir / "state", "config": host.dir / "etc" / "meshd.toml"}
@@ -135,7 +116,7 @@ def test_the_printed_command_ends_the_problem_or_shows_its_cause(site, name):
         wait_for("doctor reports it", NOTICED_S, lambda: findings(host, case.says))
         remedy = findings(host, case.says)[0]["remedy"]
         if case.shows:
-            assert re.search(case.shows, host.run("sh", "-c", remedy).stdout), remedy
+            assert re.search(case.shows, shown(host, remedy)), remedy
             run(host, case.undo)
         else:
             run(host, case.by_hand.format(**words))
@@ -169,7 +150,7 @@ def test_a_blocked_gossip_port_is_told_from_a_host_that_is_off(site, attach):
     try:
         site.run(case.script, check=True)
         new = attach(two, "blue")
-        printed(one, "(failed: host2): .* open UDP and TCP 7947")
+        assert "7947" in shown(one, printed(one, "failed: host2: to find the cause, run: (.*?);"))
         found = site.trace("web db")
         assert found["ok"]
         assert blocked in [step["detail"] for step in found["steps"]]
@@ -209,11 +190,15 @@ def test_encrypted_traffic_flows_once_the_printed_setting_has_a_free_port(lab2, 
         )
 
 
+@pytest.mark.remedy("mtu-mismatch")
 def test_a_network_with_the_printed_mtu_carries_full_size_packets(own_site):
     site, (one, two, _) = own_site, own_site.lab.hosts
     site.run("lan: ip link set p2 mtu 1400", check=True)
     run(one, "meshctl reload")  # measures the paths again
     flags = printed(one, r"to host2 carries .* recreate the network with (--mtu \d+)")
+    # A veth accepts four bytes more than it sends, so host2 measures a wider path than host1.
+    printed(two, f"(to host1 carries 1404 .* {flags}\n)")
+    assert flags in shown(two, "meshctl ping host1")
     assert not site.flows("web db")
     ends = {"web": one, "near": one, "db": two}
     for name, host in ends.items():
@@ -244,6 +229,7 @@ def switch_off(site, host):
     site.run("db: ip link set eth0 down", check=True)
 
 
+@pytest.mark.remedy("takeover-waits")
 def test_forgetting_a_failed_host_and_then_one_that_the_takeover_waits_for_frees_the_addresses(own_site):
     one, two, three = own_site.lab.hosts
     switch_off(own_site, two)
@@ -255,6 +241,17 @@ def test_forgetting_a_failed_host_and_then_one_that_the_takeover_waits_for_frees
     takes_dbs_address(own_site, one)
 
 
+@pytest.mark.remedy("takeover-waits")
+def test_starting_the_host_that_the_takeover_waits_for_frees_the_addresses(own_site):
+    one, two, three = own_site.lab.hosts
+    switch_off(own_site, two)
+    three.kill()
+    run(one, printed(one, "failed: host2, host3: .* permanently off: (.*)").replace("HOST", "host2"))
+    own_site.lab.host(printed(one, r"until it has heard from host3; start (\w+);")).start()
+    takes_dbs_address(own_site, one)
+
+
+@pytest.mark.remedy("replaced-hosts")
 def test_forgetting_a_host_that_another_machine_has_replaced_frees_the_addresses(own_site):
     two = own_site.lab.hosts[1]
     switch_off(own_site, two)
@@ -281,6 +278,7 @@ def test_a_cluster_without_an_operator_key_gets_one(tmp_path):
         lab.down()
 
 
+@pytest.mark.remedy("neighbours")
 @pytest.mark.guest
 @pytest.mark.skipif(
     os.environ.get("MESHD_PLATFORM") not in ("6.1", "6.12"),

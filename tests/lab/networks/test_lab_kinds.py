@@ -160,6 +160,7 @@ unless it has none."""
 
 
 @pytest.mark.long
+@pytest.mark.remedy("checksum-offload")
 def test_a_card_that_spoils_what_it_computes_of_ipv6_is_told_apart_from_a_way_that_is_closed(
     lab3: Lab, new_network: NewNetwork, attach: Attach
 ) -> None:
@@ -182,6 +183,7 @@ def test_a_card_that_spoils_what_it_computes_of_ipv6_is_told_apart_from_a_way_th
         assert remedy.startswith("ethtool -K eth0 ")
         assert not first.run("sh", "-c", remedy).returncode
         wait_for("the remedy lets the packets through", 60, lambda: detail() == "right at host2")
+        assert first.status()["health"] == []
         assert not first.run("sh", "-c", remedy.replace(" off", " on")).returncode
         subprocess.run([*lan, CLOSED_V6], check=True)
         wait_for("it is closed", 60, lambda: detail() == "right at host2 (IPv4); no answer from host2 (IPv6)")
