@@ -100,7 +100,7 @@ def versions(tables: Tables) -> Finding:
 def operator_key(cluster: Cluster) -> Finding:
     """Check that there is an operator key, which is needed to expel a stolen host."""
     if cluster.operator:
-        return Finding("operator's key", OK, cluster.operator.hex()[:16])
+        return Finding("operator's key", OK, cluster.operator.hex())
     return Finding("operator's key", WARN, "not set, so no host can be expelled", "meshctl key operator")
 
 

@@ -59,7 +59,7 @@ def _refused(cluster: Cluster) -> Alarm | None:
     if answer is None:
         return REFUSED(
             f"{OTHER_OPERATOR} (it trusts {cluster.operator.hex() or 'none'})",
-            "`meshctl key operator` on a member shows the correct key; then run here",
+            "`meshctl doctor` on a member shows the correct key; then run here",
             remedy="meshctl key trust KEY",
         )
     if answer in TOKENS:

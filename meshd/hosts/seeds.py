@@ -165,7 +165,7 @@ class Seeds:
             while not self._wake.is_set() and trio.current_time() - looked < REFRESH_S:
                 with trio.move_on_after(AGAIN_S):
                     await self._wake.wait()
-                if len(cluster.alive()) < 2:
+                if len(cluster.alive()) < 2 or cluster.alarms.is_active(UNANSWERED):
                     break
 
 

@@ -193,11 +193,11 @@ def test_encrypted_traffic_flows_once_the_printed_setting_has_a_free_port(lab2, 
 @pytest.mark.remedy("mtu-mismatch")
 def test_a_network_with_the_printed_mtu_carries_full_size_packets(own_site):
     site, (one, two, _) = own_site, own_site.lab.hosts
-    site.run("lan: ip link set p2 mtu 1400", check=True)
+    limits = "ip length > 1400 drop; ip daddr 192.0.2.2 ip length > 1380 drop"
+    site.run(nft("lan", "bridge", "forward", limits, "").script, check=True)
     run(one, "meshctl reload")  # measures the paths again
-    flags = printed(one, r"to host2 carries .* recreate the network with (--mtu \d+)")
-    # A veth accepts four bytes more than it sends, so host2 measures a wider path than host1.
-    printed(two, f"(to host1 carries 1404 .* {flags}\n)")
+    flags = printed(one, r"to host2 carries 1380 .* recreate the network with (--mtu \d+)")
+    printed(two, f"(to host1 carries 1400 .* {flags}\n)")
     assert flags in shown(two, "meshctl ping host1")
     assert not site.flows("web db")
     ends = {"web": one, "near": one, "db": two}

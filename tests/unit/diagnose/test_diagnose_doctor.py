@@ -96,7 +96,7 @@ def test_a_cluster_without_an_operators_key_is_warned():
     none = Finding("operator's key", "warn", "not set, so no host can be expelled", "meshctl key operator")
     assert doctor.operator_key(here) == none
     here.operator = bytes(range(32))
-    assert doctor.operator_key(here) == Finding("operator's key", "ok", "0001020304050607")
+    assert doctor.operator_key(here) == Finding("operator's key", "ok", bytes(range(32)).hex())
 
 
 def test_what_the_kernel_has_wrong_is_counted():

@@ -227,3 +227,21 @@ async def test_a_lookup_takes_none_of_the_threads_that_other_work_shares(monkeyp
     monkeypatch.setattr(socket, "getaddrinfo", lambda *_, **__: taken.append(shared.borrowed_tokens) or [])
     await resolve("host2")
     assert taken == [0]
+
+
+async def test_the_alarm_about_silent_seeds_ends_soon_after_a_peer_answers(autojump_clock):
+    world = World(2)
+    host, other = world.hosts
+    world.down.add(other.me)
+    peer = host.members.pop(other.me)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(Seeds(["192.0.2.77"]).run, host, lambda _: None)
+        await trio.sleep(1)
+        world.time += SOLITUDE_TOLD_S
+        await trio.sleep(AGAIN_S)
+        assert UNANSWERED.code in host.alarms
+        host.members[other.me] = peer
+        world.down.clear()
+        await trio.sleep(AGAIN_S)
+        assert UNANSWERED.code not in host.alarms
+        nursery.cancel_scope.cancel()
