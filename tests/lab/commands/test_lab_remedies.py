@@ -163,6 +163,7 @@ def test_a_blocked_gossip_port_is_told_from_a_host_that_is_off(site, attach):
     wait_for("the new endpoint is reached", NOTICED_S, lambda: site.flows(f"web {new.v4}"))
 
 
+@pytest.mark.remedy("tunnel-down")
 def test_encrypted_traffic_flows_once_the_printed_setting_has_a_free_port(lab2, new_network, attach):
     one, two = lab2.hosts
     taken, free = 17950, 17951
