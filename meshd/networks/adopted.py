@@ -3,6 +3,7 @@
 import ipaddress
 from collections.abc import Mapping
 from itertools import zip_longest
+from typing import Any
 
 import msgspec
 import structlog
@@ -79,21 +80,30 @@ async def _widen(cluster: Cluster, id_: NetworkId, found: Network) -> None:
 async def give_name(cluster: Cluster, request: NetworkRequest) -> Item | None:
     """Give the requested name to a network whose record was rebuilt from the kernel, and return the network.
 
-    The network is found by a subnet in the request. Returns None if no nameless network has such a subnet.
-    Raises BadRequest, Conflict listing the differences from the request, or Unavailable on a disk error.
+    Returns None if ``find_nameless`` finds no such network. Raises BadRequest, Conflict listing the
+    differences from the request, or Unavailable on a disk error.
     """
     async with cluster.locks.planning:
-        for id_ in networks.nameless(cluster):
-            cidrs = {subnet.cidr for subnet in cluster.networks[id_].subnets}
-            if not cidrs.isdisjoint(map(str, parse_subnets(request.subnets))):
-                item = networks.by_id(cluster, id_)
-                await cluster.commit([_named(cluster, item, request)])
-                return networks.by_id(cluster, id_)
+        if (item := find_nameless(cluster, request)) is None:
+            return None
+        await cluster.commit([update.changed(cluster, item, **lost_fields(cluster, item, request))])
+        return networks.by_id(cluster, item.id)
+
+
+def find_nameless(cluster: Cluster, request: NetworkRequest) -> Item | None:
+    """Return the rebuilt network that still lacks its name and has one of the request's subnets."""
+    for id_ in networks.nameless(cluster):
+        cidrs = {subnet.cidr for subnet in cluster.networks[id_].subnets}
+        if not cidrs.isdisjoint(map(str, parse_subnets(request.subnets))):
+            return networks.by_id(cluster, id_)
     return None
 
 
-def _named(cluster: Cluster, item: Item, request: NetworkRequest) -> Item:
-    """Complete a rebuilt network's record with the request's name and other fields that the kernel lacks."""
+def lost_fields(cluster: Cluster, item: Item, request: NetworkRequest) -> dict[str, Any]:
+    """Return the name and the other fields that a rebuilt network's record lacks, as the request has them.
+
+    Raises BadRequest, or Conflict if the request contradicts the record.
+    """
     there = networks.facts(item)
     others = Claims(each for each in cluster.claims.items() if each[0] != item.id)
     planned = plan_network(
@@ -114,4 +124,4 @@ def _named(cluster: Cluster, item: Item, request: NetworkRequest) -> Item:
         )
         raise Conflict(f"{what}; nothing was changed", "request the same settings, or choose another subnet")
     Layout.build(item.id, named)
-    return update.changed(cluster, item, **told)
+    return told

@@ -15,7 +15,7 @@ import msgspec
 from meshd.dns import records as dns
 from meshd.errors import MeshdError
 from meshd.model import Kind, NetworkId, text_ip
-from meshd.networks import networks
+from meshd.networks import adopted, networks
 from meshd.networks.removal import remove_network
 from meshd.networks.update import update_network
 from meshd.policy.apply.order import Step, order
@@ -88,6 +88,8 @@ class _Run:
             subnets = tuple(subnet.cidr for subnet in target.present.network.subnets)
             request = msgspec.structs.replace(target.create, subnets=target.create.subnets or subnets)
             await networks.create_network(self._cluster, request, network_id=target.present.id)
+        if target.restore is not None:
+            await adopted.give_name(self._cluster, target.restore)
         for update in target.updates:
             await update_network(self._cluster, target.present.id.hex(), update)
 

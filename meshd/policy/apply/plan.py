@@ -9,6 +9,7 @@ import msgspec
 from meshd.errors import BadRequest, Conflict
 from meshd.model import Endpoint, Isolation, Network, NetworkId, Rule, Subnet, text_first, text_ip
 from meshd.networks.update import NetworkUpdate
+from meshd.plan import recovered
 from meshd.policy import records, requests
 from meshd.policy.apply.document import Document, Section
 from meshd.policy.apply.order import State, missing
@@ -54,6 +55,7 @@ class Target(NamedTuple):
     create: NetworkRequest | None = None
     updates: Sequence[NetworkUpdate] = ()
     remove: bool = False
+    restore: NetworkRequest | None = None  # gives an adopted network its name back; ``present`` has that name
 
     def differences(self) -> Iterator[Difference]:
         """List the differences between the network's present and desired states."""
@@ -61,6 +63,8 @@ class Target(NamedTuple):
         name = network.name
         if self.create is not None:
             yield Difference("add", "network", name, " ".join((network.driver, *self.create.subnets)))
+        if self.restore is not None:
+            yield Difference("change", "network", name, f"name (was {recovered.name(self.present.id)})")
         for update in self.updates:
             words = [f"add subnet {subnet}" for subnet in update.add_subnets]
             words += (f"label {key}={value}" for key, value in update.labels.items())

@@ -9,7 +9,7 @@ import trio
 from meshd.dns.records import StaticNames
 from meshd.errors import Conflict
 from meshd.model import Item, Network, NetworkId, Version
-from meshd.networks import networks, removal, update
+from meshd.networks import adopted, networks, removal, update
 from meshd.policy import enforceable, scenes
 from meshd.policy.apply import plan
 from meshd.policy.apply.document import Document, Section
@@ -59,6 +59,7 @@ def present(cluster: Cluster) -> Iterator[Present]:
 async def make_plan(cluster: Cluster, document: Document, *, prune: bool) -> Plan:
     """Work out and validate all changes, without making any. Raises BadRequest, Conflict, Unavailable."""
     source, there = document.source, {each.network.name: each for each in present(cluster)}
+    restored = _restore_names(cluster, document, there)
     with source.at():
         if prune and document.empty:
             raise Conflict(
@@ -76,6 +77,8 @@ async def make_plan(cluster: Cluster, document: Document, *, prune: bool) -> Pla
         with source.at(*section.place):
             start = there.get(name) or await _future(cluster, section, claims)
         targets[name] = plan.target_of(source, section, start, new=name not in there, prune=prune)
+        if name in restored:
+            targets[name] = targets[name]._replace(restore=section.request)
         with source.at(*section.place, "subnets"):
             _claim_added(cluster, targets[name], claims)
     plan.check_published(document, targets.values())
@@ -84,6 +87,20 @@ async def make_plan(cluster: Cluster, document: Document, *, prune: bool) -> Pla
     return Plan(
         [*targets.values()], *plan.dns_changes(document.dns, cluster.part(StaticNames), prune=prune), tests
     )
+
+
+def _restore_names(cluster: Cluster, document: Document, there: dict[str, Present]) -> set[str]:
+    """In ``there``, rename the adopted networks whose subnets the file has. Return their new names."""
+    restored = set()
+    for name, section in document.networks.items():
+        with document.source.at(*section.place):
+            item = None if name in there else adopted.find_nameless(cluster, section.request)
+            if item and (former := networks.facts(item).name) in there.keys() - document.networks.keys():
+                fields = adopted.lost_fields(cluster, item, section.request)
+                network = msgspec.structs.replace(networks.facts(item), **fields)
+                there[name] = there.pop(former)._replace(network=network)
+                restored.add(name)
+    return restored
 
 
 def _unmentioned(tables: Tables, network: Present, *, prune: bool) -> Target:
