@@ -7,9 +7,11 @@ from collections import Counter
 from meshd import shell
 from meshd.alarms import AlarmKind
 from meshd.dns.server import Resolver
+from meshd.endpoints.adoption import Adoption
 from meshd.errors import KernelError
 from meshd.feature import Feature
 from meshd.model import Endpoint, Grant, Isolation, Kind, text_id
+from meshd.plan import names
 from meshd.plan.elements import Element, Usage
 from meshd.policy.chains import OUTCOMES, OVERFLOW
 from meshd.policy.records import Policies
@@ -70,14 +72,15 @@ class Enforcer:
                 tables.port_deleted(name)
         await self._read_counters()
 
-    async def start_counting(self) -> None:
-        """Read the kernel's counters at start-up, as the baseline for this daemon's totals."""
+    async def start(self) -> None:
+        """Report lost records at once, and read the kernel's counters as the baseline for the totals."""
+        self._update_alarms()
         with contextlib.suppress(KernelError):  # the periodic job ``maintain`` reads them again
             await self._read_counters()
 
     async def _read_counters(self) -> None:
         cluster, tables = self._cluster, self.tables
-        in_use = bool(tables.ports or tables.lost)
+        in_use = bool(tables.ports or any(tables.lost.values()))
         found = await cluster.reconciler.learned(tables, "totals") if in_use else {}
         counters = {int.from_bytes(each.key, sys.byteorder): usage.packets for each, usage in found.items()}
         for number, packets in counters.items() if self._last_read is not None else ():
@@ -105,7 +108,7 @@ class Enforcer:
         if error is not None:
             refused = REFUSED(
                 f"network policy is not up to date on this host: {error.what}",
-                "isolated endpoints cannot be attached; to see the difference",
+                "isolated endpoints cannot be attached until that is fixed; to see the difference",
                 remedy=shell.meshctl("diff"),
             )
         if self.tables.lost:
@@ -113,12 +116,16 @@ class Enforcer:
             lost = LOST(
                 f"the policy records of {shown} are lost: running endpoints keep the rules that they had, "
                 "but new ones are not isolated",
-                "create the network's rules again, and then isolate it again",
+                "restore the policy with meshctl apply -f FILE, where FILE is an earlier export, or with "
+                "meshctl policy allow and isolate; then restart the containers whose names were lost, "
+                "because no rule for a name or label matches them",
             )
         if cluster.now() - self._full_at < FULL_SHOWN_S:
             full = FULL(
                 "isolated endpoints have more flows than this host can remember, so some replies are dropped",
-                "find the endpoint that opens them: nft list table bridge meshd_policy",
+                "stop the container that opens them; to count the flows by endpoint id",
+                remedy=f"nft list table bridge meshd_policy | grep -oP '\"{names.VETH}\\K\\w+' "
+                "| sort | uniq -c | sort -rn | head",
             )
         for kind, alarm in ((REFUSED, refused), (LOST, lost), (FULL, full)):
             cluster.alarms.update(kind, alarm)
@@ -128,6 +135,11 @@ def _hooks(cluster: Cluster) -> Hooks:
     enforcer = Enforcer(cluster, cluster.part(Policies))
     tables = enforcer.tables
     cluster.part(Resolver).listeners.append(tables.set_resolvers)
+    tables.unadopted = lambda: {
+        port: each.network
+        for port, each in cluster.part(Adoption).waiting.items()
+        if each.network in cluster.kept
+    }
 
     def endpoint_changed(change: Change) -> None:
         for network in {each.network for each in (change.former, change.body) if isinstance(each, Endpoint)}:
@@ -158,7 +170,7 @@ def _hooks(cluster: Cluster) -> Hooks:
             Kind.ATTACHMENT: attachment_changed,
             Kind.GRANT: grant_changed,
         },
-        tasks=[enforcer.start_counting],
+        tasks=[enforcer.start],
         jobs=[Job(enforcer.maintain), Job(enforcer.prune, needs_sync=True, every_s=PRUNE_S)],
     )
 

@@ -3,7 +3,7 @@
 import contextlib
 import ipaddress
 import sys
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import NamedTuple
 
 from meshd.model import Attachment, Endpoint, EndpointId, HostId, Network, NetworkId
@@ -53,6 +53,8 @@ class PolicyTables(Ruleset):
         """For each network whose policy records are lost: the bridge ports that keep their previous rules."""
         self.recorded: set[NetworkId] = set()
         """The networks for which this host has an isolation record, even a tombstone."""
+        self.unadopted: Callable[[], Mapping[str, NetworkId]] = dict
+        """Returns the bridge ports that run on a network of which no host has a record."""
         self._me = me
         self._policies = policies
         self._networks = networks
@@ -99,31 +101,41 @@ class PolicyTables(Ruleset):
             self.put(name, {})
 
     def keep_inherited(self, inherited: Mapping[Element, bytes]) -> None:
-        """At start-up, keep enforcing the previous policy on networks whose policy records were lost.
+        """After start-up, keep enforcing the previous policy on networks whose policy records were lost.
 
         ``inherited`` holds the nftables set elements that the previous daemon left in the kernel. Removing an
         isolation leaves a tombstone. So if a bridge port is isolated in the kernel, but its network has
         neither an isolation nor a tombstone, the records were lost.
         """
         watched = {port_of(element) for element in inherited if element.set == "watched"}
-        for id_, attachment in self._attachments.items():
-            endpoint = self._endpoints.get(id_)
-            if attachment.host_if in watched and endpoint and endpoint.network not in self.recorded:
-                self.lost.setdefault(endpoint.network, set()).add(attachment.host_if)
-        for network in self.lost:
-            kept = {each: data for each, data in inherited.items() if self._belongs(each, network)}
-            self.put(("lost", network), kept)
+        found = {
+            port: on for port, on in self._running().items() if port in watched and on not in self.recorded
+        }
+        for port, network in found.items():
+            self.lost.setdefault(network, set()).add(port)
+        for network in {*found.values()}:
+            held = self.wanted() | {**inherited}  # elements that an earlier call kept are no longer inherited
+            self.put(("lost", network), {each: held[each] for each in held if self._belongs(each, network)})
 
     def release_lost(self) -> None:
         """Remove the nftables set elements that were kept because a network's policy records were lost.
 
         This happens once the network has an isolation record again, or all affected endpoints are detached.
+        In the second case the network stays in ``lost`` while it exists, because it still has no policy.
         """
-        ports = {each.host_if for each in self._attachments.values()} if self.lost else set()
-        for network in [*self.lost]:
-            if network in self.recorded or ports.isdisjoint(self.lost[network]):
-                del self.lost[network]
+        running = self._running() if self.lost else {}
+        for network, ports in [*self.lost.items()]:
+            replaced = network in self.recorded and ports.isdisjoint(self.unadopted())
+            if replaced or ports.isdisjoint(running):
+                ports.clear()
                 self.put(("lost", network), {})
+                if network in self.recorded or network not in self._networks:
+                    del self.lost[network]
+
+    def _running(self) -> dict[str, NetworkId]:
+        """Map the bridge port of each local container to its network."""
+        known = ((at.host_if, self._endpoints.get(id_)) for id_, at in self._attachments.items())
+        return {**self.unadopted(), **{port: endpoint.network for port, endpoint in known if endpoint}}
 
     def _belongs(self, element: Element, network: NetworkId) -> bool:
         """Return whether an nftables set element found at start-up is part of ``network``'s lost policy."""
@@ -132,8 +144,13 @@ class PolicyTables(Ruleset):
         if element.set == "macs" or element.set.startswith(("resolvers", "checkers")):
             return True
         ip = ipaddress.ip_address(key_fields(element, SETS)[0])
-        subnets = self._networks[network].subnets if network in self._networks else ()
-        return any(ip in ipaddress.ip_network(subnet.cidr) for subnet in subnets)
+
+        def is_on(each: Network) -> bool:
+            return any(ip in ipaddress.ip_network(subnet.cidr) for subnet in each.subnets)
+
+        if network in self._networks:
+            return is_on(self._networks[network])
+        return not any(map(is_on, self._networks.values()))
 
     def _policy_changed(self, update: Update) -> None:
         if update.isolations:

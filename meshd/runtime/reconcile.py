@@ -165,6 +165,7 @@ class Reconciler:
         if self.trouble is not None:
             self._end()
             raise self.trouble
+        self._rulesets.offer_inherited()  # so that features notice lost records before the first attach
 
     async def run(self) -> None:
         """Reconcile until cancelled. Call ``start`` first."""

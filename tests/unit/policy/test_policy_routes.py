@@ -312,6 +312,6 @@ async def test_packets_are_counted_from_the_daemons_start_not_from_the_first_hou
         return {Element(name, OUTCOMES[IN, False].to_bytes(4, sys.byteorder)): Usage(counts.pop(0), 0)}
 
     monkeypatch.setattr(site.cluster.reconciler, "learned", learned, raising=False)
-    await enforcer.start_counting()
+    await enforcer.start()
     await enforcer.maintain()
     assert enforcer.totals()["ingress", False] == 3

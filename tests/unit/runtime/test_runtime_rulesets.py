@@ -57,3 +57,16 @@ async def test_a_refused_write_counts_as_missing_until_a_retry_succeeds(rig):
             await trio.sleep(0.05)
     await rig.reconciler.settled()
     assert (rig.rules.error, rig.reconciler.counts()["missing"]) == (None, 0)
+
+
+async def test_a_feature_sees_the_previous_daemons_elements_before_this_host_is_in_sync():
+    class Keeping(Ruleset):
+        def keep_inherited(self, inherited):
+            self.put("kept", dict(inherited))
+
+    rig, rules = Rig(), Keeping("test", {"ports": SetSpec("bridge", ("ifname",))}, {"bridge": ""})
+    rig.allowed = False
+    rig.reconciler.manage(rules)
+    left = rig.kernel.tables["test"].inherited = {rules.key("ports", "mh1"): b""}
+    await rig.reconciler.start()
+    assert rules.wanted() == left
