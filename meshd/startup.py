@@ -237,14 +237,15 @@ def report_state(cluster: Cluster, host: Host) -> None:
             f"the state in {journal.directory} was replaced by the copy that meshd keeps until a reboot: "
             f"{journal.restored}; nothing was lost"
         )
-        hint = "check that disk for faults"
+        hint = "check that disk for faults, then restart meshd to clear this warning"
         if journal.restored == restore.EMPTY:
             anew = duplicate_id.reset_instructions(cluster.settings)
             hint += f"; to start as a new host instead (containers may lose their names): {anew}"
         cluster.alarms.report(RESTORED(summary, hint))
     if who.cloned:
+        summary = "the state on this disk came from another machine: this host has a new identity"
         cluster.alarms.report(
-            CLONED_IMAGE("the state on this disk came from another machine: this host has a new identity")
+            CLONED_IMAGE(summary, "to clear this warning", remedy="systemctl restart meshd")
         )
 
 

@@ -9,6 +9,8 @@ import msgspec
 import structlog
 import trio
 
+from meshd import shell
+from meshd.alarms import Alarm
 from meshd.bridges import ports
 from meshd.bridges.bridges import boottime_ms, brief, publish, save
 from meshd.config import RECONCILE_S
@@ -73,9 +75,8 @@ class PortKeeper:
             if port.deadline_ms and not card.missing and (out or device.missing):
                 await ports.go_back(cluster, bridge_id, port, "it is no longer a port of the bridge")
                 return
-            trouble = wrong(bridge, card) if not port.deadline_ms else ""
-            if trouble:
-                cluster.alarms.report(ports.port_alarm(name)(trouble))
+            if wrong(bridge, card) and not port.deadline_ms:
+                cluster.alarms.report(_alarm(bridge, name, card))
             if card.missing or device.missing or (out and card.master):
                 return
             had = await ports.device_configuration(cluster, card.index)
@@ -131,6 +132,16 @@ def wrong(bridge: Bridge, card: Nic) -> str:
             f"but another program moved it to {card.master}"
         )
     return "" if card.master else f"{card.name} is currently not a port of bridge {bridge.name}"
+
+
+def _alarm(bridge: Bridge, name: str, card: Nic) -> Alarm:
+    """Describe the missing bridge port ``name``. A NIC in no bridge needs no remedy: meshd adds it."""
+    hint = remedy = ""
+    if card.missing:
+        hint, remedy = "plug it in, or run", shell.meshctl("bridge", "port", "rm", bridge.name, name)
+    elif card.master:
+        hint, remedy = "stop that program, then", shell.command("ip", "link", "set", "dev", name, "nomaster")
+    return ports.port_alarm(name)(wrong(bridge, card), hint, remedy=remedy)
 
 
 async def findings(cluster: Cluster) -> list[Finding]:

@@ -404,9 +404,8 @@ async def revert(cluster: Cluster, bridge_id: bytes, port: BridgePort, why: str)
                 await go_back(cluster, bridge_id, port, why)
             return
         except MeshdError as error:
-            cluster.alarms.report(
-                ALARM(f"cannot remove {port.name} from its bridge to roll back the change: {error.what}")
-            )
+            summary = f"cannot remove {port.name} from its bridge to roll back the change: {error.what}"
+            cluster.alarms.report(ALARM(summary, "fix that cause; meshd keeps trying"))
             await trio.sleep(REVERT_RETRY_S)
 
 
@@ -422,9 +421,9 @@ async def go_back(cluster: Cluster, bridge_id: bytes, port: BridgePort, why: str
     refused = await _take_out(cluster, bridge_id, port)
     if refused:
         told = "; ".join(error.what for error in refused[:REFUSED_NAMED])
-        cluster.alarms.report(
-            ALARM(f"{port.name} left its bridge, but its configuration was not fully restored: {told}")
-        )
+        summary = f"{port.name} left its bridge, but its configuration was not fully restored: {told}"
+        hint = "add the missing addresses and routes with ip(8); then, to clear this warning"
+        cluster.alarms.report(ALARM(summary, hint, remedy="systemctl restart meshd"))
     else:
         cluster.alarms.clear(ALARM)
     publish("bridge-port-reverted", cluster, bridge=cluster.bridges[bridge_id].name, port=port.name, why=why)

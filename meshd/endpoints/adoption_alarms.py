@@ -23,7 +23,8 @@ NAMED_MAX = 4
 def report_waiting(cluster: Cluster) -> None:
     """Raise the ADOPTING alarm, which stops the allocation of addresses."""
     why = "this host runs containers that it has no record of, and is asking the other hosts for the records"
-    cluster.alarms.report(ADOPTING(f"{why}; no endpoint can be added here until that is done"))
+    hint = "start any host that is off"
+    cluster.alarms.report(ADOPTING(f"{why}; no endpoint can be added here until that is done", hint))
 
 
 def report_outcome(cluster: Cluster) -> None:

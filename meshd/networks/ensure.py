@@ -92,6 +92,11 @@ async def ensure_bridge(cluster: Cluster) -> None:
     try:
         await networks.ensure_default_bridge(cluster)
     except Unavailable as error:
-        cluster.alarms.report(NO_BRIDGE(f"there is no network bridge on this host: {error.what}"))
+        summary = f"there is no network bridge on this host: {error.what}"
+        if "pools.v4" in error.what:
+            hint = "add a free range to [pools] v4 in the configuration, then"
+            cluster.alarms.report(NO_BRIDGE(summary, hint, remedy="systemctl restart meshd"))
+        else:
+            cluster.alarms.report(NO_BRIDGE(summary, error.hint))
     else:
         cluster.alarms.clear(NO_BRIDGE)

@@ -390,7 +390,9 @@ class Node:
         """
         self._relearning = True
         self.set_in_sync(False, now)
-        self._events.append(ROLLED_BACK(why))
+        self._events.append(
+            ROLLED_BACK(why, "wait for it to sync with the other hosts, and start any that are off")
+        )
 
     # --- outputs --------------------------------------------------------------------------------------------
     def take_datagrams(self) -> list[tuple[bytes, Address]]:

@@ -123,7 +123,11 @@ class Dismissal:
             f"{record.body.by} says that this host was forgotten, so this host allocates no addresses; "
             f"it will stop once all other hosts confirm that (waiting for: {names or 'none'})"
         )
-        self._report(FORGOTTEN(text, "to join as a new host, stop meshd and empty its state_dir"))
+        hint = (
+            "to join as a new host: stop meshd, remove its state_dir and the directory state in its run_dir, "
+            "start meshd, and run meshctl join TOKEN with a new token"
+        )
+        self._report(FORGOTTEN(text, hint))
         return [*dict.fromkeys([*self._some(missing, ASKED_AT_ONCE), *again])]
 
     def _some(self, members: list[Member], most: int) -> list[Member]:

@@ -5,7 +5,7 @@ import msgspec
 from meshd import shell
 from meshd.alarms import AlarmKind
 from meshd.errors import Conflict
-from meshd.model import Kind, Network, NetworkId, text_first
+from meshd.model import EndpointId, Kind, Network, NetworkId, text_first, text_id
 from meshd.policy import propagation, requests
 from meshd.policy.propagation import CAPABILITY
 from meshd.policy.records import Policies
@@ -42,12 +42,12 @@ async def check_isolation(cluster: Cluster, network_id: NetworkId, network: Netw
 
 async def answer(tables: Tables, body: bytes) -> list[str]:
     """Tell another host which local endpoints of a network could evade policy (--allow forwarding)."""
-    return _forwarders(tables, msgspec.json.decode(body, type=bytes))
+    return [tables.endpoints[id_].name for id_ in _forwarders(tables, msgspec.json.decode(body, type=bytes))]
 
 
-def _forwarders(tables: Tables, network: NetworkId) -> list[str]:
+def _forwarders(tables: Tables, network: NetworkId) -> list[EndpointId]:
     here = (id_ for id_ in tables.endpoints.at(network, tables.me) if id_ in tables.attachments)
-    return sorted(tables.endpoints[id_].name for id_ in here if FORWARDING in tables.attachments[id_].allow)
+    return sorted(id_ for id_ in here if FORWARDING in tables.attachments[id_].allow)
 
 
 def update_alarms(cluster: Cluster, policies: Policies) -> None:
@@ -63,10 +63,15 @@ def update_alarms(cluster: Cluster, policies: Policies) -> None:
         "upgrade meshd there",
     )
     cluster.alarms.update(OLD_MEMBER, alarm if old else None)
-    found = [name for id_ in isolated for name in _forwarders(cluster, id_)]
+    found = {id_: cluster.endpoints[id_] for network in isolated for id_ in _forwarders(cluster, network)}
+    names = text_first(sorted(each.name for each in found.values()), NAMED_MAX)
+    detach = [
+        shell.meshctl("detach", cluster.networks.shown(each.network), "--endpoint", text_id(id_))
+        for id_, each in found.items()
+    ]
     alarm = FORWARDER(
-        f"{text_first(found, NAMED_MAX)} {POSES} (--allow {FORWARDING}), and so evade the network's policy",
-        "detach it; list this host's endpoints with",
-        remedy=shell.meshctl("endpoint", "ls", "--host", cluster.host_name(cluster.me)),
+        f"{names} {POSES} (--allow {FORWARDING}), and so evade the network's policy",
+        "move routers and VPN gateways to a network without a policy; to detach them",
+        remedy="; ".join(detach[:NAMED_MAX]),
     )
     cluster.alarms.update(FORWARDER, alarm if found else None)

@@ -87,10 +87,9 @@ class EventLog:
         shown = [kinds.text(each, self._table) for each in sorted(objects)[:REPAIRS_NAMED_MAX]]
         more = len(objects) - len(shown)
         rest = f" and {more} more" if more else ""
-        alarms.report(
-            FIGHT(f"another program keeps changing meshd's kernel configuration: {'; '.join(shown)}{rest}"),
-            event=False,
-        )
+        summary = f"another program keeps changing meshd's kernel configuration: {'; '.join(shown)}{rest}"
+        hint = "stop that program or make it ignore these objects; then, to repair them at once"
+        alarms.report(FIGHT(summary, hint, remedy="systemctl restart meshd"), event=False)
         log.warning("kernel fight", objects=shown, count=len(objects))
         self._publish("kernel-fight", count=len(objects), objects=shown)
 
@@ -109,6 +108,8 @@ class EventLog:
                     self.network_updated(item_id, self._cluster.networks.get(item_id, body))
                 elif body is None and isinstance(last := was or (now and now.body), Network | Removed):
                     self._publish("network-removed", network=last.name, id=text_id(item_id))
+                    for space in (item_id, singles_of(item_id)):
+                        self.contradictions(space)
             case Kind.ENDPOINT | Kind.LOCAL_ENDPOINT:
                 former = was.host if isinstance(was, Endpoint) else before.origin if before else None
                 if isinstance(body, Endpoint) and former not in (None, bytes(ID_BYTES), body.host):
@@ -128,11 +129,15 @@ class EventLog:
     def contradictions(self, network_id: NetworkId) -> None:
         """Raise an alarm for each address range of the network that was granted to two owners.
 
-        Each conflict is reported once, and stays in ``status`` permanently.
+        Each conflict is reported once, and stays in ``status`` until the network is removed.
         """
         cluster = self._cluster
         for bad in cluster.grants.quarantined(network_id):
             grants = f"{bad.grants[0].hex()} {bad.grants[1].hex()}"
+            removed = (item.id for item in cluster.store.all(Kind.NETWORK) if item.dead)
+            if any(network_id in (id_, singles_of(id_)) for id_ in removed):
+                cluster.alarms.clear(QUARANTINE, grants)
+                continue
             if cluster.alarms.is_active(QUARANTINE, grants):
                 continue
             names = {singles_of(id_): network.name for id_, network in cluster.networks.items()}
@@ -145,8 +150,11 @@ class EventLog:
                 "because of old or cloned state; these addresses are no longer allocated, "
                 "but existing endpoints keep theirs"
             )
-            cluster.alarms.report(QUARANTINE(text, subject=grants), event=False)
-            self._publish("conflict", alarm=QUARANTINE.code, network=name, hosts=[one, other], text=text)
+            alarm = QUARANTINE(text, "to use them again, remove and recreate the network", subject=grants)
+            cluster.alarms.report(alarm, event=False)
+            self._publish(
+                "conflict", alarm=QUARANTINE.code, network=name, hosts=[one, other], text=alarm.text
+            )
 
     def _range(self, network_id: NetworkId, start: int, size: int) -> str:
         """Format a range of address indices as its first and last IP address."""

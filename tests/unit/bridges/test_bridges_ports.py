@@ -439,7 +439,7 @@ async def test_an_unconfirmed_port_leaves_although_not_all_comes_back_with_it(si
     assert (site.ports, site.master()) == ([], "")
     await site.add()
     await ports.stop(site.cluster)
-    assert site.cluster.alarms["bridge-revert"].endswith(": a; b; c")
+    assert ": a; b; c; add the missing" in site.cluster.alarms["bridge-revert"]
 
 
 async def test_a_caller_that_goes_leaves_no_move_half_done(site, autojump_clock):

@@ -58,7 +58,7 @@ async def test_a_fight_over_the_kernel_is_an_alarm_until_it_is_over(cluster):
         {DelLink(f"mo{number}").named for number in range(REPAIRS_NAMED_MAX + 2)},
     )
     log.report_flapping(objects)
-    assert cluster.alarms["kernel-fight"].endswith(" and 2 more")
+    assert " and 2 more; stop that program" in cluster.alarms["kernel-fight"]
     assert log.fights == len(objects)
     log.report_flapping(set())
     assert (cluster.alarms, log.fights) == ({}, 0)
@@ -126,9 +126,10 @@ def test_no_rest_is_counted_where_all_are_named(host):
     assert [event["name"] for event in events(host, "member-failed")] == [f"e{n}" for n in range(32)]
     EventLog(host).report_flapping({("link", name): 0 for name in "hgfedcba"}.keys())
     objects = [f"link {name}" for name in "abcdefgh"]
-    assert host.alarms == {
-        "kernel-fight": f"another program keeps changing meshd's kernel configuration: {'; '.join(objects)}"
-    }
+    (alarm,) = host.alarms.active()
+    assert (
+        alarm.summary == f"another program keeps changing meshd's kernel configuration: {'; '.join(objects)}"
+    )
     assert events(host)[-1] == {"kind": "kernel-fight", "count": 8, "objects": objects}
 
 
@@ -195,6 +196,18 @@ def test_space_that_was_given_twice_is_told_once(host, space, size, what):
     assert events(host) == [
         {"kind": "conflict", "alarm": "quarantine", **OF_BLUE, "hosts": ["host1", "6f6f6f6f"], "text": text}
     ]
+
+
+@pytest.mark.parametrize("space", [NET, singles_of(NET)])
+def test_the_alarm_about_space_that_was_given_twice_ends_with_its_network(host, space):
+    twice = SimpleNamespace(grants=(b"1", b"2"), holders=(ME, OTHER), donor=PEER, start=8, size=1)
+    host.grants = SimpleNamespace(quarantined=lambda id_: [twice] * (id_ == space))
+    EventLog(host).contradictions(space)
+    assert host.alarms
+    tombstone = Item(Kind.NETWORK, NET, Version(0, 1, PEER), Removed("blue"), dead=True)
+    host.store = SimpleNamespace(all=lambda _: [tombstone])
+    EventLog(host).changed(Change(tombstone.key, tombstone, None))
+    assert not host.alarms
 
 
 def test_each_further_pair_of_grants_that_contradict_each_other_is_told(host):

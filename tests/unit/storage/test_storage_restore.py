@@ -65,7 +65,8 @@ async def test_an_empty_state_dir_is_restored_and_status_says_how_to_get_a_new_h
     empty(host)
     async with host.started() as cluster:
         assert cluster.alarms["state-restored"].endswith(
-            "it was empty; nothing was lost; check that disk for faults; to start as a new host instead (containers may lose their names): "
+            "it was empty; nothing was lost; check that disk for faults, then restart meshd to clear this warning; "
+            "to start as a new host instead (containers may lose their names): "
             f"systemctl stop meshd; rm -r {host.state_dir} {host.copy.parent}; systemctl start meshd"
         )
     assert (state(host.load()), written(host)) == (before, files)
