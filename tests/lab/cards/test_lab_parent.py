@@ -44,6 +44,7 @@ def gone(host: Host, *words: str) -> Callable[[Attached], bool]:
 
 
 @pytest.mark.long
+@pytest.mark.remedy("parent-gone")
 def test_endpoints_of_a_card_that_went_are_kept_told_of_and_attached_again_with_what_they_had(
     lab1: Lab, new_network: NewNetwork, attach: Attach, card: Plug
 ) -> None:

@@ -1,5 +1,6 @@
 """`meshctl policy`, `apply` and `export` as an operator uses them, with real packets."""
 
+import re
 import shlex
 
 import pytest
@@ -107,12 +108,16 @@ def test_a_file_from_windows_opens_a_service_to_one_caller(lab3, overlay, shop, 
 
 
 @pytest.mark.long
+@pytest.mark.remedy("policy-old-version")
 def test_a_released_version_keeps_the_records_and_is_named(lab3, overlay, shop):
     _, db, cache = shop
     first, second, _ = lab3.hosts
 
     def alarmed():
-        return any("is not enforced on host2" in line for line in first.status()["health"])
+        return any(
+            re.search("not enforced on host2.*; upgrade meshd there", line)
+            for line in first.status()["health"]
+        )
 
     first.json("policy", "isolate", overlay, "--select", "app=db")
     with released_package(lab3, BEFORE_POLICY) as old:
