@@ -7,9 +7,9 @@ No I/O. Between two hosts, a probe passes these stages (netfilter hooks, see ker
 
 For each leg of the path, one method yields the possible causes, the most specific first. If a method finds no
 cause, it yields a diagnosis step with the state "unknown" that says where the probes were last seen.
+outside.py and translated.py add the legs to addresses that are not endpoints.
 """
 
-import itertools
 from collections.abc import Iterable, Iterator
 from ipaddress import ip_address, ip_network
 
@@ -41,27 +41,13 @@ def follow(path: Path, sender: End, receiver: End, direction: str) -> Iterator[S
 
     ``direction`` is "out" for the probes, or "back" for the replies.
     """
-    return first(_Journey(path, sender, receiver, direction).between_endpoints())
-
-
-def follow_outside(path: Path) -> Iterator[Step]:
-    """Follow probes to a non-endpoint address and the replies, and yield steps up to the first fault."""
-    there, back = (
-        _Journey(path, path.source, path.target, "out"),
-        _Journey(path, path.target, path.source, "back"),
-    )
-    return first(itertools.chain(there.to_outside(), back.from_outside()))
-
-
-def follow_translated(path: Path) -> Iterator[Step]:
-    """Follow probes to a service or meshd's name server, which the host DNATs, up to the first fault."""
-    return first(_Journey(path, path.source, path.target, "out").to_translated())
+    return first(Journey(path, sender, receiver, direction).between_endpoints())
 
 
 def follow_gossip(path: Path, sender: End, receiver: End, direction: str) -> Iterator[Step]:
     """Follow the gossip datagrams from one host to the other, up to the first fault."""
     traffic = Traffic.udp(path.gossip_port)
-    journey = _Journey(path, sender, receiver, direction)
+    journey = Journey(path, sender, receiver, direction)
     return first(journey.between_hosts(f"gossip_{direction}", traffic, traffic.label, "control"))
 
 
@@ -80,7 +66,7 @@ def follow_tcp(path: Path, sender: End, receiver: End) -> Iterator[Step]:
 
 def cut_off(path: Path, end: End, other: End) -> Iterator[Step]:
     """Use the evidence from ``end``'s host to explain why that host cannot reach ``other``'s host."""
-    journey, host = _Journey(path, end, other, "out"), Place(end.host_name)
+    journey, host = Journey(path, end, other, "out"), Place(end.host_name)
     address = path.underlays.get(other.host, Underlay()).address
     what = f"connections between {end.host_name} and {other.host_name}"
     traffic = Traffic.of("from", address)
@@ -121,7 +107,7 @@ def look_inside(path: Path, end: End, detail: str) -> Step:
     return Step("container", "wrong", detail, end.host_name, remedy)
 
 
-class _Journey:
+class Journey:
     """Follows the packets of one direction, from ``sender`` to ``receiver``."""
 
     def __init__(self, path: Path, sender: End, receiver: End, direction: str) -> None:
@@ -145,7 +131,7 @@ class _Journey:
             yield from self._through_tunnel()
             yield from causes.dropped(self.far, self.came, self.what, self.traffic)
             if path.watched(self.sender) and path.told(self.receiver) and not path.watched(self.receiver):
-                yield _lost(self.near, f"{self.far} delivered no packet trace", "try again")
+                yield last_seen(self.near, f"{self.far} delivered no packet trace", "try again")
             if sent and f"port {self.receiver.id}" in self.there.devices:
                 if "port_in" not in self.came.stages:
                     yield from self._out_of_tunnel()
@@ -173,7 +159,7 @@ class _Journey:
             "check that the switch or hypervisor accepts further MACs on both hosts' ports, and the VLAN; "
             f"to inspect {receiver.name}, {trace_there(path, receiver)}"
         )
-        yield _lost(self.near, detail, remedy)
+        yield last_seen(self.near, detail, remedy)
 
     # --- containers -----------------------------------------------------------------------------------------
     def _out_of_container(self) -> Iterator[Step]:
@@ -260,7 +246,7 @@ class _Journey:
         why = f"not via {self.path.network}'s gateway {gateway}"
         found = causes.wrong_route(place, route, why)
         if route.device != device.name and route.neighbour != "failed" and route.prefix.endswith("/0"):
-            return _lost(place, found.detail, "trace from the container's endpoint on that interface")
+            return last_seen(place, found.detail, "trace from the container's endpoint on that interface")
         if found.command:
             return found
         return place.fault(
@@ -288,7 +274,7 @@ class _Journey:
         elif self.sender.host == self.receiver.host:
             yield from self._unresolved_neighbour()
         remedy = look_inside(path, self.sender, "").remedy if self.sender.id not in path.inside else ""
-        yield _lost(place, f"{place} gets no answer to {Traffic.resolution(hop).label} for {hop}", remedy)
+        yield last_seen(place, f"{place} gets no answer to {Traffic.resolution(hop).label} for {hop}", remedy)
 
     def _unresolved_neighbour(self) -> Iterator[Step]:
         """Explain why a container on the sender's own bridge does not answer ARP."""
@@ -307,9 +293,9 @@ class _Journey:
         path, sender, name = self.path, self.sender, self.sender.name
         device = self.here.devices.get(f"interface {sender.id}", Device(""))
         if port.xdp or device.xdp or port.filters:
-            yield _lost(self.near, f"{self.what} or their answers disappear at {port.name}")
+            yield last_seen(self.near, f"{self.what} or their answers disappear at {port.name}")
         if self.direction == "out":
-            yield _lost(
+            yield last_seen(
                 self.near, f"{self.what} do not leave {name}", f"look at the routes and firewall in {name}"
             )
         if device.root_qdisc not in ("", "noqueue") and sender.id not in path.inside:
@@ -396,8 +382,8 @@ class _Journey:
             yield from causes.legacy(place, survey, self.what, self.traffic, "INPUT", "OUTPUT")
             yield from causes.conntrack(place, survey)
             if "routed" not in seen.stages:  # a service backend's traffic is routed, so it needs forwarding
-                yield from _not_forwarding(place, survey, survey.devices.get("bridge"), end, self.what)
-        yield _lost(place, f"{self.what} enter the bridge on {place} and do not leave it")
+                yield from not_forwarding(place, survey, survey.devices.get("bridge"), end, self.what)
+        yield last_seen(place, f"{self.what} enter the bridge on {place} and do not leave it")
 
     # --- between hosts --------------------------------------------------------------------------------------
     def _through_tunnel(self) -> Iterator[Step]:
@@ -436,7 +422,7 @@ class _Journey:
             yield from causes.conntrack(near, self.here)
             yield from causes.ipsec(near, self.here, port, "Out")
             yield from causes.no_route(near, self.here.routes.get(route))
-            yield _lost(
+            yield last_seen(
                 near, f"{port} disappears in the output path of {near}, where no nftables rule drops it"
             )
         if "taken" not in came.stages:
@@ -454,7 +440,7 @@ class _Journey:
             yield from causes.reverse_path(far, self.there, came, f"{port} packets from {near}")
             yield from causes.legacy(far, self.there, port, traffic, *NOT_INPUT)
             yield from causes.conntrack(far, self.there)
-            yield _lost(
+            yield last_seen(
                 far,
                 f"{port} arrives at {far} and disappears in its input path, where no nftables rule drops it",
             )
@@ -469,7 +455,7 @@ class _Journey:
         elif path.watched(self.receiver):
             yield from causes.traffic_control(near, [self.here.devices.get("tunnel")], what)
             detail = f"{what} enter the WireGuard tunnel on {near} and do not come out of it on {far}"
-            yield _lost(near, detail, "on both hosts, check the tunnel's peers and handshakes: wg show")
+            yield last_seen(near, detail, "on both hosts, check the tunnel's peers and handshakes: wg show")
 
     def _strange_source(self, left: Seen, came: Seen, traffic: Traffic) -> Iterator[Step]:
         """Report NAT that makes tunnel packets arrive from an address which is not the sending host's."""
@@ -564,7 +550,7 @@ class _Journey:
         detail = f"{port} from {near} to {far} is lost on the way"
         remedy = f"open {port} in the firewalls between the two hosts, in both directions"
         if self.path.lossy:
-            yield _lost(near, detail)
+            yield last_seen(near, detail)
             return
         if 0 < sent < CLOSED_MIN:
             detail += f" (only {sent} sent, so either the port is closed or the network loses packets)"
@@ -605,198 +591,18 @@ class _Journey:
                 yield Step(
                     "tunnel", "wrong", detail, "", "check the MTU and the firewalls between the two hosts"
                 )
-        yield _lost(far, f"{what} enter the tunnel on {self.near} and do not come out of it on {far}")
-
-    # --- to and from the outside ----------------------------------------------------------------------------
-    def to_outside(self) -> Iterator[Step]:
-        """Follow the probes through the host, which routes them."""
-        near, seen, what, survey = self.near, self.left, self.what, self.here
-        yield from self._out_of_container()
-        route = survey.routes.get("out")
-        forwarded = route is None or route.kind != "local"
-        if forwarded and self.path.routed:  # the host does not route the packets of a macvlan or ipvlan
-            yield from _not_forwarding(near, survey, survey.devices.get("bridge"), self.sender, what)
-            if route is not None and route.kind == "none":
-                yield from causes.link_down(near, survey.devices.get("underlay"), UNDERLAY)
-            yield from causes.no_route(near, route)
-        if seen.change == "notrack" and ownrules.OWN_TABLE.search(seen.dropped):
-            # Blame the notrack rule: meshd drops untracked packets because it cannot masquerade them.
-            yield from causes.changed(near, seen, what, self.traffic, "notrack")
-        yield from causes.dropped(near, seen, what, self.traffic)
-        own = self.path.underlays.get(self.sender.host, Underlay()).address
-        if not self.path.routed and self.receiver.ip == own and self.path.reply is not None:
-            detail = (
-                f"the kernel passes no packets between a macvlan or ipvlan and its parent interface on {near}"
-            )
-            yield _lost(
-                near, detail, "create the network with --host-access, and use the host's address on it"
-            )
-        if not seen.stages or not (self.path.routed or seen.stages - {"port_in", "port_out"}):
-            return
-        if not seen.stages & {"leaves", "taken"}:
-            yield from self._not_routed(self.sender, seen)
-        if not self.path.seen(self.sender, "back_bare").stages and self.path.reply is not None:
-            yield from self._unanswered(route)
-        yield Step("outside", "ok", f"{what} {'leave' if forwarded else 'reach'} {near}", near.host)
-
-    def _not_routed(self, end: End, seen: Seen) -> Iterator[Step]:
-        """Explain why a host does not pass on packets that it has received."""
-        host, survey, what = Place(end.host_name), self.path.survey(end), self.what
-        yield from causes.changed(host, seen, what, self.traffic)
-        yield from causes.reverse_path(host, survey, seen, what)
-        inside = self.path.inside.get(self.sender.id, Survey())
-        if inside.settings.get("net.ipv4.ip_default_ttl") == 1 and ":" not in end.ip:
-            detail = f"{self.sender.name} sends packets with a TTL of 1, which expire at its gateway"
-            yield Place.of(self.sender).fault("setting", detail, "sysctl", "-w", "net.ipv4.ip_default_ttl=64")
-        if ":" in end.ip and inside.devices.get("interface", Device("")).hop_limit == 1:
-            detail = f"{self.sender.name} sends packets with a hop limit of 1, which expire at its gateway"
-            setting = f"net/ipv6/conf/{inside.devices['interface'].name}/hop_limit=64"
-            yield Place.of(self.sender).fault("setting", detail, "sysctl", "-w", setting)
-        yield from causes.legacy(host, survey, what, self.traffic, "OUTPUT")
-        yield from causes.conntrack(host, survey)
-        yield from causes.ipsec(host, survey, what, "")
-        yield from causes.traffic_control(host, [survey.devices.get("bridge")], what)
-        yield _lost(host, f"{host} receives {what} and does not forward them")
-
-    def _unanswered(self, route: Route | None) -> Iterator[Step]:
-        """Explain why no answer comes back to the host, although the probes passed its firewall."""
-        near, what, target, uplink = self.near, self.what, self.receiver.ip, self.here.devices.get("uplink")
-        yield from causes.changed(near, self.left, what, self.traffic, "notrack")
-        if route is None:
-            return
-        if route.kind == "local":
-            if not self.path.port:
-                yield from causes.ignores_pings(near, self.here, target)
-            return
-        yield from causes.captured_locally(near, route, uplink, self.here.devices.get("underlay"))
-        yield from causes.no_carrier(near, uplink)
-        yield from causes.traffic_control(near, [uplink], what)
-        yield from causes.misrouted(near, route)
-        if route.neighbour == "failed":
-            detail = f"{target} does not answer {Traffic.resolution(target).label} on {near}'s {route.device}"
-            detail += (
-                ": no machine has the address, that machine is off, or the LAN does not pass the request"
-            )
-            remedy = "check the address, and start or connect that machine"
-            yield Step("neighbour", "wrong", detail, near.host, remedy)
-        if self.path.reply is not None and self.path.reply.answer == "refused":
-            return
-        way = causes.way(route)
-        if route.neighbour == "permanent":
-            way += (
-                f" to {route.neighbour_mac}, the MAC in a permanent neighbour (ARP) entry that may be wrong"
-            )
-        if "leaves" in self.left.headers:
-            way += f" from the address {self.left.headers['leaves'][0]}"
-        if self.left.changed:
-            way += f" ({self.left.changed})"
-        detail = f"{what} leave {near} {way}, and no answer comes back"
-        yield _lost(near, detail, f"look beyond {near}, starting there with: {shell.command('ping', target)}")
-
-    def to_translated(self) -> Iterator[Step]:
-        """Look for faults in the source container and on its host, for probes that the host DNATs."""
-        path, host, what, traffic, seen = self.path, self.near, self.what, self.traffic, self.left
-        place, inside = Place.of(self.sender), path.inside.get(self.sender.id, Survey())
-        out, device = inside.seen.get("out", Seen()), inside.devices.get("interface")
-        answers = f"the answers from {self.receiver.name} to {self.sender.name}"
-        yield from causes.no_route(
-            place, inside.routes.get("out"), path.gateway, device.name if device else ""
-        )
-        yield from causes.dropped(place, out, f"its own packets to {self.receiver.name}", traffic)
-        if not seen.stages:
-            yield from causes.changed(place, out, what, traffic)
-            yield from causes.rewritten(place, out, what)
-            yield from causes.legacy(place, inside, what, traffic, *NOT_OUTPUT)
-            yield from causes.misrouted(place, inside.routes.get("out"))
-            yield from causes.traffic_control(place, [device], what)
-        yield from causes.changed(host, seen, what, traffic, "notrack")
-        yield from causes.dropped(host, seen, what, traffic)
-        if "arrives" in seen.stages and not seen.stages & {"leaves", "taken"}:
-            if not path.udp:  # UDP probes here are DNS queries, which the host answers and never forwards
-                yield from _not_forwarding(
-                    host, self.here, self.here.devices.get("bridge"), self.sender, what
-                )
-            yield from causes.legacy(host, self.here, what, traffic, "OUTPUT")
-            yield from causes.conntrack(host, self.here)
-        back, came = path.seen(self.sender, "back_bare"), inside.seen.get("in", Seen())
-        yield from causes.dropped(host, back, answers, traffic)
-        yield from causes.dropped(place, came, answers, traffic)
-        if back.stages and "leaves" not in back.stages:
-            yield from causes.legacy(host, self.here, answers, traffic, "INPUT")
-        if came.stages and "taken" not in came.stages:
-            yield from causes.legacy(place, inside, answers, traffic, *NOT_INPUT)
-        if seen.stages and not came.stages:
-            yield from self._to_container(self.sender, self.here.routes.get(f"to {self.sender.id}"))
-        if "taken" in seen.stages:
-            yield from self._relayed()
-
-    def _relayed(self) -> Iterator[Step]:
-        """Follow the DNS queries that the host relays to its own resolvers."""
-        host, survey, what = self.near, self.here, "the queries that meshd relays"
-        left, came = (self.path.seen(self.sender, flow) for flow in ("relay_out", "relay_back"))
-        # If the container addressed the upstream resolver directly, the resolver's answers were traced as
-        # replies to the container's probes (the group "back_bare").
-        if not came.stages and "arrives" in (back := self.path.seen(self.sender, "back_bare")).stages:
-            came = back
-        queries, answers = Traffic.udp(DNS_PORT), Traffic("DNS answers", "udp sport 53", "-p udp --sport 53")
-        route = survey.routes.get("relay")
-        if not came.stages:
-            yield from causes.no_route(host, route)
-        if "sent" not in left.stages:
-            return
-        yield from causes.dropped(host, left, what, queries)
-        yield from causes.dropped(host, came, f"the answers to {what}", answers)
-        if "leaves" not in left.stages:
-            yield from causes.legacy(host, survey, what, queries, *NOT_OUTPUT)
-        elif came.stages and "taken" not in came.stages:
-            yield from causes.legacy(host, survey, f"the answers to {what}", answers, *NOT_INPUT)
-        elif not came.stages and "leaves" in left.headers:
-            yield from causes.changed(host, left, what, queries)
-            yield from causes.source_nat(host, left, what)
-            server = left.headers["leaves"][1]
-            detail = f"{host} relays the queries to the resolver {server}, and no answer comes back: "
-            detail += "that resolver is down, or gets no answer from its own upstream servers"
-            if not ip_address(server).is_loopback:
-                yield from causes.misrouted(host, route if route and route.kind != "local" else None)
-                detail += f", or the network beyond {host} blocks UDP 53"
-            remedy = (
-                f"repair {server}, or name another resolver in {host}'s /etc/resolv.conf or [dns] upstream"
-            )
-            yield Step("resolver", "wrong", detail, host.host, remedy)
+        yield last_seen(far, f"{what} enter the tunnel on {self.near} and do not come out of it on {far}")
 
     def _to_container(self, end: End, route: Route | None) -> Iterator[Step]:
         path = self.path
         bridge = path.survey(end).devices.get("bridge")
         return causes.past_bridge(Place(end.host_name), route, bridge, path.subnet, path.network)
 
-    def from_outside(self) -> Iterator[Step]:
-        """Follow the replies from outside the cluster through the host to the container."""
-        host, survey, seen, what = self.far, self.there, self.came, self.what
-        route, out = survey.routes.get("back"), survey.routes.get("out")
-        if out is not None and out.kind != "local":
-            yield from _not_forwarding(host, survey, survey.devices.get("uplink"), self.receiver, what)
-        yield from self._to_container(self.receiver, route)
-        yield from causes.dropped(host, seen, what, self.traffic)
-        if "arrives" in seen.stages and "leaves" not in seen.stages and self.path.routed:
-            yield from self._not_routed(self.receiver, seen)
-        if route is not None:
-            yield from causes.wrong_neighbour(host, route, self.receiver.name, self.receiver.mac)
-        if "leaves" in seen.stages and "port_out" not in seen.stages:
-            yield from causes.traffic_control(host, [survey.devices.get("bridge")], what)
-            everywhere = self.path.inside.get(self.receiver.id, Survey()).settings.get(
-                "net.ipv4.conf.all.arp_ignore", 0
-            )
-            interface = survey.devices.get(f"interface {self.receiver.id}")
-            yield from causes.ignores_arp(Place.of(self.receiver), interface, everywhere)
-        yield from self._into_container()
-
 
 _OTHER = {"out": "back", "back": "out"}
 
 
-def _not_forwarding(
-    host: Place, survey: Survey, device: Device | None, end: End, what: str
-) -> Iterator[Step]:
+def not_forwarding(host: Place, survey: Survey, device: Device | None, end: End, what: str) -> Iterator[Step]:
     """Report that IP forwarding is off on the host, or for the device on which the packets arrive."""
     if survey.enable_forwarding:
         setting = "net.ipv6.conf.all.forwarding" if ":" in end.ip else "net.ipv4.ip_forward"
@@ -808,5 +614,6 @@ def _not_forwarding(
         yield host.fault("forwarding", detail, "sysctl", "-w", f"{setting}=1")
 
 
-def _lost(place: Place, detail: str, remedy: str = "") -> Step:
+def last_seen(place: Place, detail: str, remedy: str = "") -> Step:
+    """Return the diagnosis step for probes that disappeared in ``place`` for an unknown reason."""
     return Step(LOST, "unknown", detail, place.host, remedy)

@@ -13,7 +13,7 @@ from ipaddress import ip_address, ip_network
 import msgspec
 
 from meshd import shell
-from meshd.diagnose import causes, journey
+from meshd.diagnose import causes, journey, outside, translated
 from meshd.diagnose.causes import Place
 from meshd.diagnose.facts import Device, End, Path, Seen, Silence, State, Step, Survey, Underlay, Verdict
 from meshd.plan.tunnel import ENABLE_IPV6
@@ -63,7 +63,7 @@ def judge(path: Path) -> Verdict:
 
 def judge_translated(path: Path) -> list[Step]:
     """Return the faults on the way to an address that the source's host DNATs, such as a service's."""
-    steps = [*_interface(path, path.source), *_devices(path), *journey.follow_translated(path)]
+    steps = [*_interface(path, path.source), *_devices(path), *translated.follow_translated(path)]
     return [step for step in steps if step.state == "wrong"]
 
 
@@ -334,7 +334,7 @@ def _probes(path: Path) -> Iterator[Step]:
         )
         yield from journey.first(itertools.chain(there, back))
     else:
-        yield from journey.follow_outside(path)
+        yield from outside.follow_outside(path)
     if path.reply is not None and path.reply.answer == "unreachable" and source.id not in path.inside:
         what = f"{source.name} has no route to {target.ip}, or a router reports that it has none"
         yield Step("route", "wrong", what, source.host_name, f"look at the routes in {source.name}: ip route")
