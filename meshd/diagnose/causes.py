@@ -16,11 +16,15 @@ from meshd.monitor.local import conntrack_limit
 
 IPTABLES_CHAIN = re.compile(r"[A-Z][\w-]*|ufw6?-.*")
 IPTABLES_TABLES = ("filter", "raw", "mangle", "nat", "security")
+NOT_OUTPUT, NOT_INPUT = ("INPUT", "FORWARD", "PREROUTING"), ("OUTPUT", "FORWARD", "POSTROUTING")
 MAIN_TABLE = 254
 ARP_IGNORE_ALL = 8
 # Ordinary qdiscs. They drop some packets on any busy interface, but never block a flow completely.
 QUEUES = ("fq_codel", "fq", "fq_pie", "cake", "mq", "pfifo_fast")
 PLAIN_QDISCS = (*QUEUES, "noqueue", "noop", "")
+# The link types whose carrier comes from a cable: a NIC, or a veth that stands in for one.
+CABLED = ("", "veth")
+EPHEMERAL_PORTS = 32768, 60999  # Linux's default ip_local_port_range
 
 
 class Place(NamedTuple):
@@ -106,15 +110,33 @@ def dropped(place: Place, seen: Seen, what: str, traffic: Traffic) -> Iterator[S
     yield place.fault_line("firewall", detail, _accept(seen.dropped_by, traffic), hint)
 
 
-def banned(place: Place, seen: Seen, what: str, direction: Literal["from", "to"]) -> Iterator[Step]:
-    """Report a firewall rule that drops all packets from or to the other host, whatever their port."""
-    stage, field, index = ("arrives", "saddr", 0) if direction == "from" else ("sent", "daddr", 1)
-    by_address = field in seen.dropped and not re.search(r"[sd]port |!=", seen.dropped)
-    if by_address and stage in seen.headers and not ownrules.OWN_TABLE.search(seen.dropped):
-        address = str(seen.headers[stage][index])
-        hint = f"lift the ban on {address} (in fail2ban, for example), or accept that address before the rule"
-        command = _accept(seen.dropped_by, Traffic.of(direction, address))
+def banned(
+    place: Place, seen: Seen, what: str, direction: Literal["from", "to"], rules: Iterable[Rule] = ()
+) -> Iterator[Step]:
+    """Report a firewall rule that drops all packets from or to the other host, whatever their port.
+
+    ``rules`` are the iptables-legacy rules that dropped packets meanwhile.
+    """
+    start, end, field, index, skipped = (
+        ("arrives", "taken", "saddr", 0, NOT_INPUT)
+        if direction == "from"
+        else ("sent", "leaves", "daddr", 1, NOT_OUTPUT)
+    )
+    if start not in seen.headers or ownrules.OWN_TABLE.search(seen.dropped):
+        return
+    address = str(seen.headers[start][index])
+    traffic = Traffic.of(direction, address)
+    hint = f"lift the ban on {address} (fail2ban, an ipset), or accept that address before the rule"
+    # nft shows an ipset as `match-set` or as `xt match "set"`, depending on how it was built.
+    if re.search(rf'{field}|match-set|xt match "?set', seen.dropped) and not re.search(
+        r"[sd]ports? |!", seen.dropped
+    ):
+        command = _accept(seen.dropped_by, traffic)
         yield place.fault_line("firewall", f"{place} drops {what}: {seen.dropped}", command, hint)
+    elif not seen.dropped and end not in seen.stages:
+        bans = Survey(legacy=tuple(rule for rule in rules if rule.by_address))
+        for step in legacy(place, bans, what, traffic, *skipped):
+            yield place.fault_line("firewall", step.detail, step.command, hint)
 
 
 def changed(place: Place, seen: Seen, what: str, traffic: Traffic, *also: str) -> Iterator[Step]:
@@ -145,12 +167,30 @@ def rewritten(place: Place, seen: Seen, what: str, *, source: bool = False) -> I
             change = f"their destination becomes {after[1]}" + (f" port {after[2]}" if after[2] else "")
         else:
             continue
-        program = "ip6tables-legacy" if ":" in after[0] else "iptables-legacy"
-        hint = (
-            f"delete the NAT rule (`{program} -t nat -S` lists them); "
-            "if it is already gone, delete the entries that it left in conntrack"
-        )
-        yield place.fault("nat", f"{place} rewrites {what} (NAT): {change}", hint=hint)
+        yield _unseen_nat(place, f"{place} rewrites {what} (NAT): {change}", after[0])
+
+
+def _unseen_nat(place: Place, detail: str, address: str) -> Step:
+    program = "ip6tables-legacy" if ":" in address else "iptables-legacy"
+    hint = (
+        f"delete the NAT rule (`{program} -t nat -S` lists them); "
+        "if it is already gone, delete the entries that it left in conntrack"
+    )
+    return place.fault("nat", detail, hint=hint)
+
+
+def stale_source_nat(place: Place, survey: Survey, seen: Seen, what: str, subnet: str) -> Iterator[Step]:
+    """Report that unanswered probes from ``subnet`` leave a host from an address that it does not have."""
+    before, after = seen.headers.get("arrives"), seen.headers.get("leaves")
+    if before and after and survey.addresses and after[0] not in (before[0], *survey.addresses):
+        detail = f"{place} rewrites the source of {what} to {after[0]} (SNAT), and no answer comes back; "
+        detail += f"the likely cause is that {place} does not have that address"
+        if seen.changed:
+            command = _accept(seen.changed_by, Traffic.of("from", subnet or before[0]))
+            hint = "correct or delete that rule, or exempt the network from it"
+            yield place.fault_line("nat", f"{detail}: {seen.changed}", command, hint)
+        else:
+            yield _unseen_nat(place, detail, after[0])
 
 
 def source_nat(place: Place, seen: Seen, what: str) -> Iterator[Step]:
@@ -196,6 +236,24 @@ def conntrack(place: Place, survey: Survey) -> Iterator[Step]:
             f"{place}'s conntrack table is full ({count} of {most} entries), so new connections are dropped"
         )
         yield Place(place.host).fault("conntrack", detail, "sysctl", "-w", setting)
+
+
+def no_free_port(place: Place, survey: Survey) -> Iterator[Step]:
+    """Report a container whose ephemeral ports are all in use."""
+    if survey.exhausted_ports is None:
+        return
+    first, last = survey.exhausted_ports
+    detail = (
+        f"{place} has no free source port for a new connection: "
+        f"all ephemeral ports from {first} to {last} (ip_local_port_range) are in use"
+    )
+    hint = "close the connections that are not needed (`ss -tuanp` lists them)"
+    wider = min(first, EPHEMERAL_PORTS[0]), max(last, EPHEMERAL_PORTS[1])
+    if wider == (first, last):
+        yield place.fault("ports", detail, hint=hint)
+    else:
+        setting = f"net.ipv4.ip_local_port_range={wider[0]} {wider[1]}"
+        yield place.fault("ports", detail, "sysctl", "-w", setting, hint=f"{hint}, or widen the range")
 
 
 def ipsec(place: Place, survey: Survey, what: str, direction: str) -> Iterator[Step]:
@@ -422,11 +480,23 @@ def ignores_arp(place: Place, device: Device | None, everywhere: int = 0) -> Ite
         yield place.fault("neighbour", detail, "sysctl", "-w", *settings)
 
 
-def no_carrier(place: Place, device: Device | None) -> Iterator[Step]:
-    """Report an interface whose link is down."""
-    if device is not None and not device.carrier:
+def no_carrier(place: Place, device: Device | None, route: Route | None = None) -> Iterator[Step]:
+    """Report an interface whose link is down. ``route`` is the route that leads the probes to it, if any."""
+    if device is None or device.carrier:
+        return
+    hint = f"start the VPN or connect the lower interfaces that {device.name} depends on"
+    if device.kind in CABLED:
         hint = "check the cable and the switch port"
+    if route is None or route.kind != "unicast":
         yield place.fault("link", f"{place}'s {device.name} has no carrier", hint=hint)
+        return
+    found = wrong_route(place, route, f"but {device.name} has no carrier")
+    if route.rule:
+        yield place.fault_line(
+            "link", found.detail, found.command, f"{hint}, or bypass that rule for this address"
+        )
+    else:
+        yield place.fault("link", found.detail, hint=hint)
 
 
 def ignores_pings(place: Place, survey: Survey, address: str) -> Iterator[Step]:

@@ -91,6 +91,7 @@ class Rule(msgspec.Struct, frozen=True):
     table: str
     chain: str
     handle: int = 0
+    by_address: bool = False  # iptables-legacy only: the rule selects addresses or an ipset, but no protocol
 
 
 class Seen(msgspec.Struct, frozen=True):
@@ -137,6 +138,7 @@ class Device(msgspec.Struct, frozen=True):
     arp_ignore: int = 0  # net.ipv4.conf.NAME.arp_ignore
     hop_limit: int = 0  # net.ipv6.conf.NAME.hop_limit
     ipv6: bool = True  # the opposite of net.ipv6.conf.NAME.disable_ipv6
+    kind: str = ""  # the link type of a virtual interface, such as "tun" or "bond"; "" for a NIC
 
 
 class Route(msgspec.Struct, frozen=True):
@@ -183,6 +185,11 @@ class Survey(msgspec.Struct, frozen=True):
     # Containers only: what happened to the packets sent ("out"), the packets received ("in"), and ARP
     # ("arp").
     seen: dict[str, Seen] = {}
+    addresses: tuple[str, ...] = ()  # the IP addresses of all interfaces
+    # In the source container only: its ip_local_port_range, if no port in it is free for the probes.
+    exhausted_ports: tuple[int, int] | None = None
+    # In the target container only: the length of the probed port's accept queue, if it never got shorter.
+    unaccepted: int = 0
 
 
 class Facts(msgspec.Struct, frozen=True):
@@ -218,6 +225,7 @@ class Reply(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     ``other`` says whether the other kind of probe (a ping instead of TCP, or the reverse) was answered.
     For a service, ``sent`` and ``lost`` count connections. The probes use the endpoint's address; if the
     container's routes choose another source address, and that gets no answer, ``bad_source`` has it.
+    ``ignored`` is true if a TCP connection was established, but the target neither sent data nor closed it.
     """
 
     answer: Literal["answered", "refused", "silent", "unreachable"]
@@ -226,6 +234,7 @@ class Reply(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     lost: Annotated[int, msgspec.Meta(ge=0)] = 0
     other: bool = False
     bad_source: Annotated[str, msgspec.Meta(pattern=r"^[0-9a-f.:]{0,45}$")] = ""
+    ignored: bool = False
 
     @property
     def lossy(self) -> bool:

@@ -4,11 +4,13 @@ The daemon lacks the privilege to enter a container's namespace. meshctl, as roo
 module there as a program, with an Inquiry in JSON as its argument. It prints a Survey as JSON.
 """
 
+import errno
 import socket
 import sys
 import time
 from contextlib import closing, suppress
 from ipaddress import ip_address
+from pathlib import Path
 
 import msgspec
 
@@ -24,6 +26,8 @@ from meshd.model import text_ip
 
 # How long packets are watched. meshctl sends a probe every 0.1 s, but ARP is repeated only every second.
 WATCH_S = 1.1
+QUEUE_READS = 5  # how often the accept queue's length is read meanwhile
+IP_BIND_ADDRESS_NO_PORT = 24  # linux/in.h
 # Name prefix of the nftables tables that trace packets. It differs from the daemon's prefix, because an
 # endpoint can be in the host's namespace, where the daemon traces packets too.
 TABLE = "meshctl"
@@ -50,16 +54,19 @@ def examine(asked: Inquiry) -> Survey:
         "in": packetwatch.bare(peer, own, asked.port, answer=not asked.serves, udp=asked.udp),
         "arp": packetwatch.resolution(own) + packetwatch.resolution(peer),
     }
+    protocol = socket.IPPROTO_UDP if asked.udp else socket.IPPROTO_TCP
+    queue: list[int] = []
     before, echoes = survey.read_counters(), OwnEvents()
     with closing(Firewall(echoes)) as firewall:
         watch = packetwatch.PacketWatch(firewall, echoes, TABLE)
         with suppress(KernelError):  # routes and counters are useful even if packets cannot be traced
             watch.begin("", flows, [device])
         try:
-            time.sleep(WATCH_S)
+            for _ in range(QUEUE_READS):
+                queue.append(sum(each.waiting for each in _listeners(socket.IPPROTO_TCP, asked.port)))
+                time.sleep(WATCH_S / QUEUE_READS)
         finally:
             seen = {flow: from_sight(sight) for flow, sight in watch.end("").items()}
-    protocol = socket.IPPROTO_UDP if asked.udp else socket.IPPROTO_TCP
     packet = routing.Packet(
         asked.peer,
         asked.address if device else "",
@@ -68,8 +75,12 @@ def examine(asked: Inquiry) -> Survey:
         mark=seen.get("out", Seen()).marks.get("leaves", 0),
     )
     found = survey.survey({"interface": device}, {"out": packet}, before)
+    if not asked.serves:
+        return msgspec.structs.replace(found, seen=seen, exhausted_ports=_exhausted_ports(asked))
+    listeners = tuple(map(_address, _listeners(protocol, asked.port)))
+    stuck = not asked.udp and queue[0] and queue == sorted(queue)
     return msgspec.structs.replace(
-        found, seen=seen, listeners=_listeners(protocol, asked.port) if asked.serves else None
+        found, seen=seen, listeners=listeners, unaccepted=queue[-1] if stuck else 0
     )
 
 
@@ -80,10 +91,31 @@ def from_sight(sight: packetwatch.FlowTrace) -> Seen:
     return msgspec.convert(fields | rules, Seen)
 
 
-def _listeners(protocol: int, port: int) -> tuple[str, ...]:
-    found = [each for each in sockets.listeners() if (each.protocol, each.port) == (protocol, port)]
+def _listeners(protocol: int, port: int) -> list[sockets.Listener]:
+    return [each for each in sockets.listeners() if (each.protocol, each.port) == (protocol, port)]
+
+
+def _address(listener: sockets.Listener) -> str:
     every: dict[tuple[int, ...], str] = {(4,): "0.0.0.0", (6,): "::"}
-    return tuple(text_ip(each.address) if each.address else every.get(each.families, "*") for each in found)
+    return text_ip(listener.address) if listener.address else every.get(listener.families, "*")
+
+
+def _exhausted_ports(asked: Inquiry) -> tuple[int, int] | None:
+    """Return the range of ephemeral ports if the kernel finds none free to connect to the peer, else None."""
+    if not asked.port:
+        return None
+    family = socket.AF_INET6 if ":" in asked.peer else socket.AF_INET
+    kind, no_port = (
+        (socket.SOCK_DGRAM, errno.EAGAIN) if asked.udp else (socket.SOCK_STREAM, errno.EADDRNOTAVAIL)
+    )
+    with suppress(OSError), socket.socket(family, kind | socket.SOCK_NONBLOCK) as sock:
+        # Bind first, because connect() also fails with EADDRNOTAVAIL if it finds no source address.
+        sock.setsockopt(socket.IPPROTO_IP, IP_BIND_ADDRESS_NO_PORT, 1)
+        sock.bind((asked.address, 0))
+        if sock.connect_ex((asked.peer, asked.port)) == no_port:
+            first, last = Path("/proc/sys/net/ipv4/ip_local_port_range").read_text().split()
+            return int(first), int(last)
+    return None
 
 
 if __name__ == "__main__":

@@ -15,7 +15,7 @@ from ipaddress import ip_address, ip_network
 
 from meshd import shell
 from meshd.diagnose import causes, ownrules
-from meshd.diagnose.causes import Place, Traffic
+from meshd.diagnose.causes import NOT_INPUT, NOT_OUTPUT, Place, Traffic
 from meshd.diagnose.facts import Device, End, Path, Route, Seen, Step, Survey, Underlay
 
 LOST = "last seen"
@@ -23,8 +23,8 @@ LOST = "last seen"
 
 DNS_PORT = 53
 CLOSED_MIN = 6  # fewer lost datagrams than this do not show that a port is closed
-NOT_OUTPUT, NOT_INPUT = ("INPUT", "FORWARD", "PREROUTING"), ("OUTPUT", "FORWARD", "POSTROUTING")
 UNDERLAY = "its interface to the other hosts"
+TRACE_AGAIN = "try again; if the trace is missing again, check the path MTU and that host's meshd log"
 SOURCE_NAT = ("snat", "masquerade")
 
 
@@ -131,7 +131,7 @@ class Journey:
             yield from self._through_tunnel()
             yield from causes.dropped(self.far, self.came, self.what, self.traffic)
             if path.watched(self.sender) and path.told(self.receiver) and not path.watched(self.receiver):
-                yield last_seen(self.near, f"{self.far} delivered no packet trace", "try again")
+                yield last_seen(self.near, f"{self.far} delivered no packet trace", TRACE_AGAIN)
             if sent and f"port {self.receiver.id}" in self.there.devices:
                 if "port_in" not in self.came.stages:
                     yield from self._out_of_tunnel()
@@ -295,9 +295,7 @@ class Journey:
         if port.xdp or device.xdp or port.filters:
             yield last_seen(self.near, f"{self.what} or their answers disappear at {port.name}")
         if self.direction == "out":
-            yield last_seen(
-                self.near, f"{self.what} do not leave {name}", f"look at the routes and firewall in {name}"
-            )
+            yield last_seen(self.near, f"{self.what} do not leave {name}")
         if device.root_qdisc not in ("", "noqueue") and sender.id not in path.inside:
             suspect = f"its {device.name} has the tc qdisc {device.root_qdisc}, which may drop packets"
         elif path.reply is not None and path.reply.full is False:
@@ -412,7 +410,7 @@ class Journey:
         """
         path, near, far, port = self.path, self.near, self.far, traffic.label
         left, came = path.seen(self.sender, flow), path.seen(self.receiver, flow)
-        yield from causes.banned(near, left, what, "to")
+        yield from causes.banned(near, left, what, "to", self.here.legacy)
         yield from causes.dropped(near, left, what, traffic)
         if not came.stages or "port_in" in self.left.stages - self.came.stages:
             yield from causes.changed(near, left, what, traffic)
@@ -429,7 +427,7 @@ class Journey:
             yield from causes.source_nat(near, left, what)
         if ownrules.OWN_TABLE.search(came.dropped):
             yield from self._strange_source(left, came, traffic)
-        yield from causes.banned(far, came, what, "from")
+        yield from causes.banned(far, came, what, "from", self.there.legacy)
         yield from causes.dropped(far, came, what, traffic)
         yield from causes.changed(far, came, what, traffic)
         if "port_in" not in self.came.stages and not flow.startswith("gossip"):
@@ -554,7 +552,6 @@ class Journey:
             return
         if 0 < sent < CLOSED_MIN:
             detail += f" (only {sent} sent, so either the port is closed or the network loses packets)"
-            remedy = f"try again; if the result is the same, {remedy}"
         if suspects := causes.suspects([(near, self.here.devices.get("underlay")), (far, device)]):
             detail += f", or dropped or diverted by {' or '.join(suspects)}"
             remedy = f"check {' and '.join(suspects)}; otherwise {remedy}"

@@ -83,7 +83,7 @@ class _Outside(Journey):
                 yield from causes.ignores_pings(near, self.here, target)
             return
         yield from causes.captured_locally(near, route, uplink, self.here.devices.get("underlay"))
-        yield from causes.no_carrier(near, uplink)
+        yield from causes.no_carrier(near, uplink, route)
         yield from causes.traffic_control(near, [uplink], what)
         yield from causes.misrouted(near, route)
         if route.neighbour == "failed":
@@ -95,6 +95,7 @@ class _Outside(Journey):
             yield Step("neighbour", "wrong", detail, near.host, remedy)
         if self.path.reply is not None and self.path.reply.answer == "refused":
             return
+        yield from causes.stale_source_nat(near, self.here, self.left, what, self.path.subnet)
         way = causes.way(route)
         if route.neighbour == "permanent":
             way += (
@@ -106,7 +107,7 @@ class _Outside(Journey):
             way += f" ({self.left.changed})"
         detail = f"{what} leave {near} {way}, and no answer comes back"
         yield last_seen(
-            near, detail, f"look beyond {near}, starting there with: {shell.command('ping', target)}"
+            near, detail, f"look beyond {near}, starting there with: {shell.command('ping', '-c', 3, target)}"
         )
 
     def from_outside(self) -> Iterator[Step]:

@@ -31,8 +31,13 @@ REASONS = (
         "check the isolations and rules: meshctl policy ls",
     ),
     (
-        r"@m_internal|chain m_closed ",
-        "the network is internal, or they are addressed to meshd's name server and are not DNS queries",
+        r"chain m_closed ",
+        "meshd's name server takes only DNS queries, and internal networks reach nothing else on the host",
+        "to test the name server, trace it with --port 53 --udp",
+    ),
+    (
+        r"@m_internal",
+        "the network is internal",
         "to reach the host or the outside, attach the container to a network that is not internal",
     ),
     (
@@ -43,7 +48,7 @@ REASONS = (
     (
         r"chain m_(raw|loopback|containers) ",
         "their source address looks forged: it belongs to this host, or to a network on another interface",
-        "look for an address or subnet that is used twice: ip address; meshctl network ls",
+        "look for an address or subnet that is used twice: ip address; ip route show table all",
     ),
     (
         r"chain m_open ",
@@ -51,34 +56,34 @@ REASONS = (
             "they come from outside the container's network, and match neither a published port "
             "nor a connection in conntrack"
         ),
-        "publish the port; if they are replies, look for a notrack rule or an asymmetric route",
+        "publish the container's port, and connect to the host's address",
     ),
     (
         r"chain m_bare ",
         "they were not masqueraded, possibly because of a notrack rule or another program's NAT rule",
-        "look at the other raw and nat chains: nft list ruleset",
+        "delete that rule; to find it: nft list ruleset; iptables-legacy-save; ip6tables-legacy-save",
     ),
     (
         r"chain m_stranger ",
         "the tunnel packets come from an address that this host does not know as a member's",
-        "compare the sender's address with meshctl members, and look for NAT between the hosts",
+        "exempt the tunnel from NAT between the hosts",
     ),
     (
-        r"chain m_(vxlan|encrypted) ",
+        r"chain m_encrypted ",
         "the network is encrypted, and the packets travel outside its WireGuard tunnel",
-        "check the tunnel and its routes on both hosts: meshctl doctor",
+        "delete the NAT or routing rule that diverts them: nft list ruleset; ip -6 rule",
     ),
     (
-        r"chain m_container_(ip|ip6|udp6) ",
-        "the container may not act as a DHCP server or an IPv6 router",
-        "if it should, see the network option `allow` in docs/networks.md",
+        r"chain m_container_(ip|udp6) ",
+        "the container may not act as a DHCP server",
+        "if it should, attach it with --allow dhcp-server",
     ),
     (
         r"chain m_(foreign|container_arp|claim|chosen_\w+) ",
         "their source address or MAC is not one that meshd gave to the container (anti-spoofing)",
         (
             "look for an added address, a NAT rule or forwarding in the container; "
-            "a router needs the option allow=forwarding"
+            "attach a router with --allow forwarding"
         ),
     ),
 )

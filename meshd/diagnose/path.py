@@ -38,14 +38,14 @@ def judge(path: Path) -> Verdict:
         return _verdict([*_ends(path), Step("rules", "wrong", what, remedy=remedy)], "")
     steps = [*_ends(path), *_membership(path)]
     if path.reply is not None and path.reply.well:
-        steps += [*_silent_daemons(path, "unknown"), *_reply(path, []), *_shaping(path)]
+        steps += [*_silent_daemons(path, "unknown"), *_reply(path, []), *_shaping(path), *_application(path)]
     else:
         checks: tuple[Callable[[Path], Iterator[Step]], ...] = (
             _interfaces, _source, _records, _devices, _rows, _sizes, _probes, _accepts, _service, _loss,
             _checksums,
         )  # fmt: skip
         steps += [step for check in checks for step in check(path)]
-        steps += _widths(path) if path.reply is None else ()
+        steps += [*_widths(path), *_application(path)] if path.reply is None else ()
         steps += _silent_daemons(path, "wrong")
         steps += _reply(path, steps)
     there = f"{path.target.name}{f' {path.service}' if path.port else ''}"
@@ -63,7 +63,12 @@ def judge(path: Path) -> Verdict:
 
 def judge_translated(path: Path) -> list[Step]:
     """Return the faults on the way to an address that the source's host DNATs, such as a service's."""
-    steps = [*_interface(path, path.source), *_devices(path), *translated.follow_translated(path)]
+    steps = [
+        *_interface(path, path.source),
+        *_source(path),
+        *_devices(path),
+        *translated.follow_translated(path),
+    ]
     return [step for step in steps if step.state == "wrong"]
 
 
@@ -143,7 +148,9 @@ def _interface(path: Path, end: End) -> Iterator[Step]:
     called = f"{end.name}'s interface {found.name}"
     if not found.there:
         what = f"{end.name}'s interface is gone, and its container perhaps with it"
-        yield Step("interface", "wrong", what, at, "start the container again, or repeat meshctl attach")
+        detach = shell.meshctl("detach", path.network, "--endpoint", end.id[:12])
+        remedy = f"on {at}, restart the container, or attach it again after: {detach}"
+        yield Step("interface", "wrong", what, at, remedy)
     elif port is not None and not port.up:
         yield from causes.link_down(Place(at), port, f"the host's end of {end.name}'s veth pair")
     elif not found.up:  # going down also deleted the interface's routes and IPv6 addresses
@@ -174,8 +181,9 @@ def _interface(path: Path, end: End) -> Iterator[Step]:
 
 
 def _source(path: Path) -> Iterator[Step]:
-    """Report that the source container's routes choose a source address which does not work."""
+    """Report that the source container has no free port, or chooses a source address which does not work."""
     source, target = path.source, path.target
+    yield from causes.no_free_port(Place.of(source), path.inside.get(source.id, Survey()))
     if (
         path.reply is not None
         and path.reply.bad_source
@@ -198,6 +206,25 @@ def _shaping(path: Path) -> Iterator[Step]:
             )
             show = shell.command("tc", "-s", "qdisc", "show", "dev", device.name)
             yield Step("tc", "warn", what, remedy=f"if the path is slow, look at it on {owner}: {show}")
+
+
+def _application(path: Path) -> Iterator[Step]:
+    """Warn if the target's kernel completes TCP handshakes, but its application does not seem to run."""
+    end, inside = path.target, path.inside.get(path.target.id)
+    remedy = f"resume or restart the application in {end.name}"
+    if inside is not None and inside.unaccepted:
+        what = (
+            f"the application on {path.service} of {end.name} is frozen or overloaded: "
+            f"it has accepted no connection for a second, with {inside.unaccepted} in its accept queue"
+        )
+        yield Step("application", "warn", what, end.host_name, remedy)
+    elif inside is None and path.reply is not None and path.reply.ignored:
+        what = (
+            f"{end.name}'s kernel completes the handshake on {path.service}, but the application neither "
+            "answers nor closes the connection: it may be frozen or overloaded"
+        )
+        remedy = f"to check its accept queue, {journey.trace_there(path, end)}"
+        yield Step("application", "warn", what, end.host_name, remedy)
 
 
 def _delivered(path: Path) -> bool:
@@ -320,7 +347,13 @@ def _accepts(path: Path) -> Iterator[Step]:
         for row in path.of(end).rows if stopped else ():
             if row.startswith(ACCEPTS) and not re.search(other_family, row):
                 what = f"{end.host_name}'s kernel is not as it should be: {row}"
-                yield Step("kernel", "wrong", what, end.host_name, f"on {end.host_name}: meshctl diff")
+                yield Step(
+                    "kernel",
+                    "wrong",
+                    what,
+                    end.host_name,
+                    f"on {end.host_name}, add the rules that this command prints: meshctl diff",
+                )
                 return
 
 
@@ -468,8 +501,8 @@ def _service(path: Path) -> Iterator[Step]:
             f"{end.ip} refuses connections to {path.service}: no service listens there, "
             "a firewall rejects them, or a NAT rule forwards them to a closed port"
         )
-        remedy = f"on the machine with the address {end.ip}, check the listeners and rules: "
-        yield Step("port", "wrong", what, remedy=remedy + "ss -ltn; nft list ruleset")
+        remedy = f"on the machine at {end.ip}, check the listeners and rules: ss -ltn; nft list ruleset"
+        yield Step("port", "wrong", what, remedy=remedy)
     elif path.port and answer == "refused":
         what = f"nothing listens on {path.service} of {end.name}"
         remedy = f"start the service in {end.name}, on {end.ip} or on all addresses, and not on 127.0.0.1"
@@ -548,7 +581,8 @@ def _reply(path: Path, steps: list[Step]) -> Iterator[Step]:
         how = f"for a proof, as root on {source.host_name}: {command}"
         yield Step("reply", "unknown", "not tried: it takes root on that host", source.host_name, how)
     elif reply.well:
-        yield Step("reply", "ok", f"{target.name} answers {source.name}", source.host_name)
+        covers = " with a TCP handshake; no request was sent" if path.port and not path.udp else ""
+        yield Step("reply", "ok", f"{target.name} answers {source.name}{covers}", source.host_name)
     elif _delivered(path):
         inspected = target.id in path.inside
         how = (
@@ -575,9 +609,8 @@ def _untested(path: Path) -> list[Step]:
     """Return a warning for each host of a ping that answered, but whose packet trace is missing."""
     ends = (path.source, path.target) if path.source.host != path.target.host else ()
     what = "delivered no packet trace, so the UDP ports were not tested"
-    remedy = "try again; if the trace is missing again, check the path MTU and that host's meshd log"
     missing = [end.host_name for end in ends if path.told(end) and not path.watched(end)]
-    return [Step("untested", "warn", f"{host} {what}", host, remedy) for host in missing]
+    return [Step("untested", "warn", f"{host} {what}", host, journey.TRACE_AGAIN) for host in missing]
 
 
 def _unexplained(path: Path, steps: list[Step]) -> list[Step]:
@@ -600,7 +633,22 @@ def _unknown(path: Path, name: str, what: str, steps: list[Step]) -> Step:
         detail += f"; suspected: {', '.join(suspects)}"
     if listed := ", ".join(filter(None, ruled_out)):
         detail += f"; ruled out: {listed}"
-    return Step(name, "wrong", detail, lost.host, lost.remedy or "watch the packets with meshctl capture")
+    return Step(name, "wrong", detail, lost.host, lost.remedy or _next_look(path))
+
+
+def _next_look(path: Path) -> str:
+    """Advise how to go on if the cause is unknown: inspect the first suspected device, or else capture."""
+    for owner, device in path.devices():
+        if causes.suspects([(owner, device)]):
+            name = shell.command(device.name)
+            filters = "; ".join(f"tc filter show dev {name} {way}" for way in ("ingress", "egress"))
+            show = f"tc -s qdisc show dev {name}; {filters}; ip link show {name}"
+            return f"look for what diverts the packets on {owner}'s {device.name}: {show}"
+    ends = [end for end in (path.source, path.target) if end.id]
+    captures = " and ".join(
+        f"on {end.host_name} with `{shell.meshctl('capture', end.id[:12])}`" for end in ends
+    )
+    return f"see how far the packets get, {captures or 'with tcpdump on both hosts'}"
 
 
 def _tcp(path: Path) -> Iterator[Step]:

@@ -46,7 +46,7 @@ class Counters(NamedTuple):
     """The namespace's counts of dropped packets."""
 
     errors: dict[str, int]
-    legacy: dict[tuple[str, str, str, int], int]  # iptables-legacy drops, by (family, table, chain, handle)
+    legacy: dict[tuple[str, str, str, int, bool], int]  # iptables-legacy drops, by the fields of facts.Rule
     qdiscs: dict[tuple[int, str, str], int]  # packets dropped by each qdisc, by (ifindex, kind, parent)
 
 
@@ -85,6 +85,7 @@ def survey(devices: Mapping[str, str], packets: Mapping[str, routing.Packet], be
         counters={name: count for name, count in errors.items() if count > 0},
         legacy=tuple(Rule(*rule) for rule in sorted(rules, key=lambda each: -rules[each]) if rules[rule] > 0),
         settings=dict(_settings()),
+        addresses=tuple(dict.fromkeys(str(address.ip) for _, address in held)),
     )
 
 
@@ -180,4 +181,5 @@ def _device(link: Any, held: Addresses, drops: Mapping[tuple[int, str, str], int
         arp_ignore=ipv4.get("arp_ignore", 0),
         hop_limit=ipv6.get("hop_limit", 0),
         ipv6=not ipv6.get("disable_ipv6", 0),
+        kind=link.get(("IFLA_LINKINFO", "IFLA_INFO_KIND")) or "",
     )

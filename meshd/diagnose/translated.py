@@ -4,9 +4,9 @@ from collections.abc import Iterator
 from ipaddress import ip_address
 
 from meshd.diagnose import causes
-from meshd.diagnose.causes import Place, Traffic
+from meshd.diagnose.causes import NOT_INPUT, NOT_OUTPUT, Place, Traffic
 from meshd.diagnose.facts import Path, Seen, Step, Survey
-from meshd.diagnose.journey import DNS_PORT, NOT_INPUT, NOT_OUTPUT, Journey, first, not_forwarding
+from meshd.diagnose.journey import DNS_PORT, Journey, first, not_forwarding
 
 
 def follow_translated(path: Path) -> Iterator[Step]:

@@ -26,6 +26,7 @@ LIMITS = {
     "name": "not by that name",
     "IPv6": "not over IPv6",
     "tc": "a tc qdisc may slow the traffic down",
+    "application": "the application may be frozen",
     "untested": "the UDP ports were not tested",
     "monitor": "the path monitor reports an outage",
 }

@@ -60,8 +60,11 @@ def collected(ends: Mapping[str, Any], port: int, *, udp: bool = False) -> Itera
                 reply = within(lambda: probe.try_path(*at, mtu, udp=udp))
                 if ends.get("port") and reply["answer"] == "answered":  # the target is a service
                     reply |= within(lambda: probe.try_backends(*at))
+                elif target["id"] and port and not udp and reply["answer"] == "answered":
+                    reply |= {"ignored": True} if within(lambda: probe.is_ignored(*at)) else {}
             fields["reply"] = reply if takes_surveys else {key: reply[key] for key in ("answer", "full")}
-            works = reply["answer"] == "answered" and reply["full"] is not False and not reply.get("lost")
+            works = reply["answer"] == "answered" and reply["full"] is not False
+            works &= not (reply.get("lost") or reply.get("ignored"))
             size = within(lambda: probe.full_size(target["ip"], mtu)) if reply["full"] is False else 0
             stack.enter_context(probe.going_on(within, *at, size, udp=udp))
         if takes_surveys and any(entered.values()) and not works:

@@ -31,11 +31,13 @@ TRIES = 3
 SERIES, SERIES_FULL = 40, 8  # numbers of pings: small ones to measure loss, MTU-sized ones to test the MTU
 SERIES_EVERY_S, SERIES_ANSWER_S = 0.004, 1.0
 CONNECTIONS = 12  # how often to connect to a service; enough to reach several of its backends
+CLOSED_S = 1.0  # how long an application may take to close a connection that its client has ended
 DISCARD = 9  # a TCP port that is normally closed, so that the kernel answers with a reset
 AGAIN_S = 0.1  # interval between probes while the daemons trace them
 IP_MTU_DISCOVER, IP_PMTUDISC_PROBE = 10, 3  # linux/in.h: set DF and ignore the cached path MTU
 IPV6_MTU_DISCOVER, IPV6_PMTUDISC_PROBE, IPV6_DONTFRAG = 23, 3, 62  # linux/in6.h
 IP_MTU, IPV6_MTU = 14, 24
+IP_BIND_ADDRESS_NO_PORT = 24
 IP_TRANSPARENT, IPV6_TRANSPARENT = 19, 75
 ECHO_REQUEST, ECHO_REPLY, IP_HEADER, ICMP_HEADER = {4: 8, 6: 128}, {4: 0, 6: 129}, {4: 20, 6: 40}, 8
 _ECHO = struct.Struct("!BBHHH")  # type, code, checksum, identifier, sequence
@@ -142,6 +144,23 @@ def try_backends(source: str, target: str, port: int) -> dict[str, int]:
     return {"sent": CONNECTIONS, "lost": lost}
 
 
+def is_ignored(source: str, target: str, port: int) -> bool:
+    """Open a TCP connection and end it. Return True if the target neither sends data nor closes its end.
+
+    The kernel completes handshakes even for a frozen process, but only the process closes the connection.
+    """
+    with suppress(OSError), socket.socket(_family(target)) as sock:
+        sock.settimeout(CLOSED_S)
+        _bind(sock, source, "")
+        sock.connect((target, port))
+        sock.shutdown(socket.SHUT_WR)
+        try:
+            sock.recv(1)
+        except TimeoutError:
+            return True
+    return False
+
+
 def full_size(target: str, mtu: int) -> int:
     """Return the size of the largest packet to test: the network's MTU, or the route's if that is larger."""
     option = (socket.IPPROTO_IPV6, IPV6_MTU) if ":" in target else (socket.IPPROTO_IP, IP_MTU)
@@ -207,6 +226,8 @@ def _bind(sock: socket.socket, source: str, bridge: str) -> None:
         level, option = (socket.IPPROTO_IPV6, IPV6_TRANSPARENT) if v6 else (socket.IPPROTO_IP, IP_TRANSPARENT)
         sock.setsockopt(level, option, 1)
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, bridge.encode())
+    if sock.type == socket.SOCK_STREAM:  # let connect() choose the port, which it shares between destinations
+        sock.setsockopt(socket.IPPROTO_IP, IP_BIND_ADDRESS_NO_PORT, 1)
     sock.bind((source, 0))
 
 

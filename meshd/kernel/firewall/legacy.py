@@ -79,6 +79,7 @@ class Rule(NamedTuple):
     next: int  # the offset of the next rule
     destination: int
     destination_mask: int  # 0 for any destination
+    by_address: bool  # the rule selects addresses or an ipset, whatever the protocol
 
 
 def read() -> dict[ForwardChain, ForwardState]:
@@ -111,10 +112,11 @@ def closed_input(bridge: str = "") -> list[str]:
     return closed
 
 
-def drop_counts() -> dict[tuple[str, str, str, int], int]:
-    """Return the packet count of each dropping rule, by (iptables command, table, chain, rule number).
+def drop_counts() -> dict[tuple[str, str, str, int, bool], int]:
+    """Return the packet count of each dropping rule.
 
-    A chain's default policy is reported as rule number 0.
+    The key is (iptables command, table, chain, rule number, Rule.by_address). A chain's default policy is
+    reported as rule number 0.
     """
     found = {}
     for family in FAMILIES:
@@ -137,7 +139,9 @@ def drop_counts() -> dict[tuple[str, str, str, int], int]:
                     chain, number = rule.target.removeprefix("ERROR "), 0
                 elif rule.target == "REJECT" or (not rule.target and rule.verdict == DROP):
                     (packets,) = _PACKETS.unpack_from(entries, at + family.size - _PACKETS.size)
-                    found[family.command, table, chain, 0 if at in policies else number] = packets
+                    found[family.command, table, chain, 0 if at in policies else number, rule.by_address] = (
+                        packets
+                    )
     return found
 
 
@@ -201,11 +205,16 @@ def parse(entries: bytes, family: Family) -> Iterator[tuple[int, Rule]]:
         _, destination, source_mask, destination_mask = (
             int.from_bytes(entries[start : start + size]) for start in range(at, interfaces, size)
         )
-        asks = source_mask or any(entries[interfaces + 4 * INTERFACE_BYTES : at + family.flags + 2])
+        protocol_or_flags = any(entries[interfaces + 4 * INTERFACE_BYTES : at + family.flags + 2])
+        matches = _matches(entries, at + family.size, at + target_at)
         name, verdict = _extension(entries, at + target_at)
-        certain = not asks and _matches(entries, at + family.size, at + target_at) <= _SILENT
+        certain = not (source_mask or protocol_or_flags) and matches <= _SILENT
+        by_address = bool(source_mask or destination_mask or "set" in matches) and not protocol_or_flags
         into, out = into[: len(into_mask.rstrip(b"\0"))], out[: len(out_mask.rstrip(b"\0"))]
-        yield at, Rule(certain, into, out, name, verdict, at + length, destination, destination_mask)
+        yield (
+            at,
+            Rule(certain, into, out, name, verdict, at + length, destination, destination_mask, by_address),
+        )
         at += length
 
 

@@ -21,7 +21,7 @@ TCP_CLOSE, TCP_LISTEN = 7, 10
 _STATES = {6: TCP_LISTEN, 17: TCP_CLOSE, 132: TCP_LISTEN}
 _REQUEST = struct.Struct("=BBBxI48x")  # family, protocol, extensions, states, socket id
 _ANSWER = struct.Struct(">4x HH 16s 16s 4x 8x")  # struct inet_diag_msg: both ports, then both addresses
-_UID_AT = 4 + 48 + 12  # offset of the uid in struct inet_diag_msg; the inode follows it
+_QUEUE_AT = 4 + 48 + 4  # offset of idiag_rqueue in struct inet_diag_msg; wqueue, uid and inode follow it
 _ANSWER_BYTES = 72
 _MAPPED = bytes(10) + b"\xff\xff"
 _UNKNOWN = (errno.ENOENT, errno.EOPNOTSUPP, errno.EINVAL, errno.EPROTONOSUPPORT)
@@ -37,6 +37,7 @@ class Listener(NamedTuple):
     port: int
     uid: int  # the socket's owner
     inode: int = 0  # the inode by which /proc/PID/fd refers to the socket
+    waiting: int = 0  # for TCP, the connections in the accept queue
 
 
 def listeners() -> list[Listener]:
@@ -58,7 +59,7 @@ def listeners() -> list[Listener]:
 
 def _read(protocol: int, message: bytes) -> Listener:
     port, _, address, _ = _ANSWER.unpack_from(message)
-    uid, inode = struct.unpack_from("=II", message, _UID_AT)
+    waiting, uid, inode = struct.unpack_from("=I4xII", message, _QUEUE_AT)
     families: tuple[int, ...]
     if message[0] == socket.AF_INET:
         families, address = (4,), address[:4]
@@ -67,4 +68,4 @@ def _read(protocol: int, message: bytes) -> Listener:
     else:
         only = frames.attributes(message, _ANSWER_BYTES).get(INET_DIAG_SKV6ONLY, b"\0")
         families = (4, 6) if not any(address) and not any(only) else (6,)
-    return Listener(protocol, families, address if any(address) else None, port, uid, inode)
+    return Listener(protocol, families, address if any(address) else None, port, uid, inode, waiting)

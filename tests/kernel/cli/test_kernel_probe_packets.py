@@ -134,3 +134,22 @@ def test_the_search_for_a_mac_passes_over_what_is_no_namespace(netns, monkeypatc
 @pytest.mark.parametrize("path", ["/run/netns/web", "/run/docker/netns/4e3c", "/proc/71/ns/net"])
 def test_containers_are_sought_by_name_among_dockers_and_by_process(path):
     assert any(fnmatch.fnmatch(path, place) for place in probe.PLACES)
+
+
+def test_a_connection_is_ignored_until_the_server_accepts_and_closes_it(netns, server, monkeypatch):
+    monkeypatch.setattr(probe, "CLOSED_S", 0.05)
+    assert netns.call(probe.is_ignored, HERE, THERE, 80)
+    monkeypatch.setattr(probe, "CLOSED_S", 30)
+    serving = threading.Thread(target=lambda: [server.accept()[0].close() for _ in range(2)])
+    serving.start()
+    assert not netns.call(probe.is_ignored, HERE, THERE, 80)
+    serving.join()
+
+
+def test_a_probe_shares_its_port_with_connections_to_other_destinations(netns, server):
+    netns.call(Path("/proc/sys/net/ipv4/ip_local_port_range").write_text, "40000 40000")
+    with netns.call(socket.create_server, (HERE, 81)), netns.call(socket.socket) as other:
+        other.setsockopt(socket.IPPROTO_IP, probe.IP_BIND_ADDRESS_NO_PORT, 1)
+        other.bind((HERE, 0))
+        other.connect((HERE, 81))
+        assert netns.call(probe.try_path, HERE, THERE, 80, 0)["answer"] == "answered"

@@ -102,3 +102,10 @@ def test_a_table_that_is_replaced_while_it_is_read_is_read_again_a_few_times(net
 
 def test_an_entry_without_a_length_ends_the_table():
     assert next(legacy.parse(bytes(200), legacy.FAMILIES[0]), None) is None
+
+
+@pytest.mark.parametrize(("command", "ip"), [(V4, "192.0.2.1"), (V6, "2001:db8::1")])
+def test_a_ban_is_told_from_a_rule_for_one_protocol_or_for_everyone(netns, command, ip):
+    bans = {f"-s {ip}": True, f"-d {ip}": True, f"-s {ip} -p udp": False, f"! -s {ip}": False, "": False}
+    load(netns, command, "; ".join(f"-A site {rule} -j DROP" for rule in bans))
+    assert [by_address for *_, by_address in netns.call(legacy.drop_counts)] == [*bans.values()]

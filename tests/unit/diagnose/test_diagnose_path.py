@@ -255,7 +255,8 @@ def test_a_rule_that_drops_as_part_of_normal_work_is_not_blamed(chain):
 
 @pytest.mark.parametrize(
     ("rule", "accepted"),
-    [("ip saddr @banned reject with icmp port-unreachable", "ip saddr 192.0.2.1"), ("ip saddr @banned udp dport 4789 drop", "udp dport 4789")],
+    [("ip saddr @banned reject with icmp port-unreachable", "ip saddr 192.0.2.1"), ("# match-set f2b src drop", "ip saddr 192.0.2.1"),
+     ("ip saddr @banned udp dport 4789 drop", "udp dport 4789")],
 )  # fmt: skip
 def test_the_remedy_for_a_banned_host_accepts_its_address(rule, accepted):
     headers = {"arrives": ("192.0.2.1", "192.0.2.2", 4789)}
@@ -380,7 +381,7 @@ def test_there_is_no_step_for_what_is_not_known_or_not_on_the_way(path, steps):
         (broken({"versions": {"aa": (0, 3)}}), "record: wrong host1", "on host1: meshctl ping host2"),
         (broken(there={"rows": ("fdb",)}), "kernel: wrong host2", "on host2: meshctl diff; journalctl -u meshd"),
         (broken(seen(HERE, out=NOT_SENT), seen(THERE, out=Seen())), "firewall: wrong host1", "accept UDP 4789 before it"),
-        (broken(there=ARRIVES), "probes: wrong host2", "meshctl capture"),
+        (broken(there=ARRIVES), "probes: wrong host2", "on host2 with `meshctl capture bb`"),
         (broken(seen(HERE, sealed_out=NOT_SENT, out=Seen()), seen(THERE, out=Seen()), wireguard_port=17947),
          "firewall: wrong host1", "accept UDP 17947 before it"),
         (broken(there={"answer": "silent"}, port=80), "answer: wrong host2", "output and input chains"),
@@ -494,3 +495,56 @@ def test_unanswered_arp_on_another_local_device_is_blamed_on_its_route(name, car
     found = judge(broken({"survey": survey, **seen(HERE, out_bare=LEFT)}, target=OUTSIDE))
     assert found.verdict.startswith(f"the likely cause is host1's route {subnet} on br-1") == (name == "br-1")
     assert ("that machine is off" in found.verdict) == (name == "eth0")
+
+
+@pytest.mark.parametrize(("kind", "cable"), [("", True), ("veth", True), ("tun", False), ("bond", False)])
+def test_only_a_nic_has_a_cable_and_the_rule_that_selects_a_dead_link_is_named(kind, cable):
+    route = Route(OUTSIDE.ip, "unicast", "up0", prefix="0.0.0.0/0", table=52, rule=5270)
+    survey = Survey({"uplink": Device("up0", carrier=False, kind=kind)}, {"out": route})
+    found = judge(broken({"survey": survey, **seen(HERE, out_bare=LEFT)}, target=OUTSIDE))
+    assert found.verdict.endswith("which ip rule 5270 selects), but up0 has no carrier")
+    assert ("cable" in found.remedy) == cable
+
+
+@pytest.mark.parametrize(
+    ("source", "addresses", "blamed"),
+    [("192.0.2.77", ("192.0.2.1",), True), ("192.0.2.1", ("192.0.2.1",), False), (WEB.ip, ("192.0.2.1",), False), ("192.0.2.77", (), False)],
+    ids=["stale", "masqueraded", "routed", "older host"],
+)  # fmt: skip
+def test_source_nat_is_blamed_only_if_the_host_lacks_the_address(source, addresses, blamed):
+    left = replace(LEFT, headers={"arrives": (WEB.ip, OUTSIDE.ip, 0), "leaves": (source, OUTSIDE.ip, 0)})
+    survey = Survey(routes={"out": Route(OUTSIDE.ip, "unicast", "eth0")}, addresses=addresses)
+    found = judge(broken({"survey": survey, **seen(HERE, out_bare=left)}, target=OUTSIDE))
+    assert ("host1 does not have that address" in found.verdict) == blamed
+
+
+@pytest.mark.parametrize(
+    ("ports", "command"),
+    [((40000, 40009), "sysctl -w 'net.ipv4.ip_local_port_range=32768 60999'"), ((1024, 65535), "")],
+)
+def test_a_port_range_that_is_used_up_is_widened_only_if_it_is_narrow(ports, command):
+    found = judge(broken(reply=Reply("unreachable"), port=80, inside={WEB.id: Survey(exhausted_ports=ports)}))
+    assert found.verdict.startswith("web has no free source port")
+    assert next(step.command for step in found.steps if step.state == "wrong") == command
+
+
+@pytest.mark.parametrize(
+    ("inside", "warning"),
+    [
+        ({}, "it may be frozen"),
+        ({DB.id: Survey(unaccepted=2)}, "2 in its accept queue"),
+        ({DB.id: Survey()}, ""),
+    ],
+)
+def test_an_ignored_connection_is_a_warning_unless_the_accept_queue_is_seen_to_drain(inside, warning):
+    found = judge(broken(reply=Reply("answered", ignored=True), port=80, inside=inside))
+    assert found.ok
+    assert [warning in step.detail for step in found.steps if step.state == "warn"] == [True] * bool(warning)
+
+
+@pytest.mark.parametrize(("by_address", "accepted"), [(True, "-s 192.0.2.1"), (False, "-p udp --dport 4789")])
+def test_the_remedy_for_a_ban_in_iptables_legacy_accepts_the_address(by_address, accepted):
+    came = Seen(frozenset({"arrives"}), headers={"arrives": ("192.0.2.1", "192.0.2.2", 4789)})
+    survey = Survey(legacy=(Rule("iptables-legacy", "filter", "INPUT", 1, by_address),))
+    found = judge(broken(there={**seen(THERE, out=came), "survey": survey}))
+    assert found.remedy.endswith(f"-I INPUT {accepted} -j ACCEPT")
