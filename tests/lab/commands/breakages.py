@@ -7,12 +7,29 @@ namespace that it runs in: a host, a container, or `lan`.
 from typing import NamedTuple
 
 
+class Look(NamedTuple):
+    """A command that a remedy prints to inspect something. The last two fields are regular expressions."""
+
+    where: str
+    command: str
+    shows: str
+
+
 class Breakage(NamedTuple):
     script: str
     undo: str
     verdict: str  # a regular expression
     trace: str = "web db"
     command: bool = True  # the remedy is a command; otherwise ``undo`` does what its words say
+    advice: str = ""  # words that the remedy contains
+    looks: tuple[Look, ...] = ()
+    fix: str = ""  # does what the remedy's words say, if ``undo`` does not
+    on: str = "host1"  # the host that runs the trace
+    stopped: str = ""  # a host whose daemon does not run meanwhile
+
+    def says(self, advice, *looks, **more):
+        """Return this breakage with a remedy in words. Each of ``looks`` has the fields of a Look."""
+        return self._replace(command=False, advice=advice, looks=tuple(Look(*each) for each in looks), **more)
 
 
 def nft(where, family, hook, rule, verdict, trace="web db", *, command=True, kind="filter", priority=0):
@@ -59,12 +76,46 @@ def restored(where):
 
 
 OUT, NEAR, PORT = "web 192.0.2.254", "web near", "web db --port 80"
+FAR = "web 203.0.113.9"  # an address behind the LAN's gateway
 DEFAULT_ROUTE = "web: ip route replace default via {gateway}"
 EXIT_NODE = """host1: ip route add default via 192.0.2.254 table 52
 host1: ip route add throw 192.0.2.0/24 table 52
 host1: ip rule add pref 5270 lookup 52"""
 NO_POLICY = "host1: ip route flush table 52\nhost1: ip rule del pref 5270\nhost1: ip rule del pref 5269"
 DROP_ALL = 'ingress bpf da bytecode "1,6 0 0 2"'
+HOSTS_ROUTE = "host1: ip route replace default via 192.0.2.254"
+TRACE_THERE = "meshctl trace [^;]*"
+STALE_SNAT = "POSTROUTING -s {subnet} -o eth0 -j SNAT --to-source 192.0.2.77"
+NAT_BETWEEN = nft("lan", "bridge", "forward", "ip saddr 192.0.2.1 udp dport 4789 ip saddr set 192.0.2.99", "")
+NARROW = link("lan", "p2", "mtu 1400", "mtu 1500", "the path from host1 to host2 carries 140. bytes")
+DEAD_VPN = Breakage(
+    "host1: ip tuntap add tun0 mode tun\nhost1: ip address add 10.8.0.2/24 dev tun0\nhost1: ip link set tun0 up\n"
+    "host1: ip route add default dev tun0 table 52\nhost1: ip rule add pref 5270 not fwmark 52 lookup 52\n"
+    "host1: ip rule add pref 5260 lookup main suppress_prefixlength 0",
+    "host1: ip link del tun0\nhost1: ip rule del pref 5260\n" + NO_POLICY,
+    "out of tun0 .*ip rule 5270 selects.*tun0 has no carrier",
+    FAR,
+)
+DUPLICATE = Breakage(
+    "lan: ip address add 192.0.2.2/32 dev br0\n"
+    # host2's next ARP request would overwrite a reachable entry. The kernel never updates a noarp entry.
+    "host1: ip neigh replace 192.0.2.2 lladdr {lan_mac} dev eth0 nud noarp extern_learn",
+    "lan: ip address del 192.0.2.2/32 dev br0\nhost1: ip neigh del 192.0.2.2 dev eth0",
+    "another machine uses the same address",
+)
+
+
+def diverted(where, device, way, match, verdict):
+    """A tc filter that redirects packets, which leaves no drop count."""
+    rule = f"{way} protocol ip u32 match ip {match} action mirred egress redirect dev lo"
+    script = f"{where}: tc qdisc add dev {device} clsact\n{where}: tc filter add dev {device} {rule}"
+    return Breakage(script, f"{where}: tc qdisc del dev {device} clsact", verdict)
+
+
+def both(first, second):
+    """Two breakages at once, with the verdict of the first."""
+    return first._replace(script=f"{first.script}\n{second.script}", undo=f"{first.undo}\n{second.undo}")
+
 
 IN_CONTAINERS = {
     "route via nobody": added("web", "ip route add {db} via {nobody}", "web routes packets for {db} via {nobody}.*not answer"),
@@ -134,13 +185,14 @@ IN_CONTAINERS = {
     "hop limit": sysctl("web", "net.ipv6.conf.eth0.hop_limit", 1, 64, "hop limit of 1", "web 2001:db8::fe"),
     "far reset": nft(
         "db", "inet", "input", "ip saddr {web} tcp dport 80 reject with tcp reset", "a service listens .* rejects web", PORT,
-        command=False,
-    ),
+    ).says("look at the firewall, routes and", ("host2", TRACE_THERE, "db drops .*reject with tcp reset")),
     "far redirect": nft(
         "db", "ip", "prerouting", "tcp dport 80 redirect to :81", "^connections to port 80 of db are refused.* redirect", PORT,
-        command=False, kind="nat", priority=-100,
+        kind="nat", priority=-100,
+    ).says("; if nothing listens", ("host2", TRACE_THERE, "db rewrites .*redirect to :81")),
+    "far firewall": nft("db", "inet", "input", "policy drop", "reach db, but db sends no answer: a firewall").says(
+        "this command inspects them", ("host2", TRACE_THERE, "db drops .*policy drop")
     ),
-    "far firewall": nft("db", "inet", "input", "policy drop", "reach db, but db sends no answer: a firewall", command=False),
     "far port": nft("db", "inet", "input", "tcp dport 80 drop", "firewall in db drops TCP port 80", PORT, command=False),
     "far reject": nft("db", "inet", "input", "tcp dport 80 reject", "rule in db rejects port 80", PORT, command=False),
     "far ignores pings": sysctl("db", "net.ipv4.icmp_echo_ignore_all", 1, 0, "it ignores pings", command=False),
@@ -149,6 +201,15 @@ IN_CONTAINERS = {
     "far neighbour": Breakage(
         "db: ip neigh replace {web} lladdr 02:00:00:00:00:99 dev eth0", "db: ip neigh del {web} dev eth0",
         "db sends .* to the MAC 02:00:00:00:00:99", command=False,
+    ),
+    "far port, traced by a third host": nft("db", "inet", "input", "tcp dport 80 drop", "db does not answer its own host", PORT).says(
+        "'s output and input chains", on="host3"
+    ),
+    "far reset, traced to itself": nft(
+        "db", "inet", "input", "tcp dport 80 reject with tcp reset", "port 80 of db are refused", "db db --port 80"
+    ).says("with ss -ltn and", ("db", "ss -ltn", ":80 "), ("db", "nft list ruleset", "dport 80 reject")),
+    "sender's tc filter": diverted("web", "eth0", "egress", "dst {db}", "unknown: .* do not leave web; suspected: a tc filter").says(
+        "look for what diverts the packets", ("web", "tc .*", "Redirect to device lo")
     ),
 }  # fmt: skip
 
@@ -179,17 +240,15 @@ ON_HOSTS = {
         "host1: ip neigh replace 192.0.2.2 lladdr 02:00:00:00:00:97 dev eth0", "host1: ip neigh del 192.0.2.2 dev eth0",
         "host1 sends packets for 192.0.2.2 to the MAC 02:00:00:00:00:97",
     ),
-    "duplicate address": Breakage(
-        "lan: ip address add 192.0.2.2/32 dev br0\n"
-        # host2's next ARP request would overwrite a reachable entry. The kernel never updates a noarp entry.
-        "host1: ip neigh replace 192.0.2.2 lladdr {lan_mac} dev eth0 nud noarp extern_learn",
-        "lan: ip address del 192.0.2.2/32 dev br0\nhost1: ip neigh del 192.0.2.2 dev eth0",
-        "another machine uses the same address", command=False,
+    "duplicate address": DUPLICATE.says("give the machine with the MAC"),
+    "duplicate address of a silent host": DUPLICATE.says(
+        "if it lacks that MAC", ("host2", "ip link", "(?s)^(?!.*{lan_mac}).*eth0"), stopped="host2",
+        verdict="another machine may use the same address",
     ),
     "ipsec": Breakage(
         "host1: ip xfrm policy add dst 192.0.2.2 proto udp dport 4789 dir out action block", "host1: ip xfrm policy flush",
-        r"IPsec \(xfrm\) policy of host1", command=False,
-    ),
+        r"IPsec \(xfrm\) policy of host1",
+    ).says("correct or delete the policy", ("host1", "ip xfrm policy", "(?s)dport 4789.*action block")),
     "port state": Breakage(
         "host2: bridge link set dev {db_port} state 0", "host2: bridge link set dev {db_port} state 3", "state disabled"
     ),
@@ -238,7 +297,7 @@ ON_HOSTS = {
     "legacy dnat": iptables(
         "host2", "iptables-legacy", "nat", "PREROUTING -p udp --dport 4789 -j DNAT --to-destination :9999",
         r"host2 rewrites .*\(NAT\).* port 9999", PORT,
-    )._replace(command=False),
+    ).says("delete the NAT rule", ("host2", "iptables-legacy -t nat -S", "--to-destination :9999")),
     "route's mtu": Breakage(
         "host1: ip route add 192.0.2.2 dev eth0 mtu lock 1200", "host1: ip route del 192.0.2.2", "route .* sets MTU 1200"
     ),
@@ -258,10 +317,44 @@ ON_HOSTS = {
         "host1: ip link set eth0 down", "host1: ip link set eth0 up\nhost1: ip route add default via 192.0.2.254",
         r"host1's eth0 .* is down",
     ),
+    "cable": link("lan", "p1", "down", "up", "host1's eth0 has no carrier").says("check the cable"),
+    "dead vpn": DEAD_VPN,
+    "lower interface": Breakage(
+        "host1: ip link add eth1 type veth peer name p9 netns {lan}\nhost1: ip link add wan link eth1 up type macvlan\n"
+        "lan: ip address add 198.51.100.254/24 dev p9\nlan: ip link set p9 up\nhost1: ip address add 198.51.100.1/24 dev wan\n"
+        "host1: ip route add 203.0.113.9 via 198.51.100.254",
+        "host1: ip link del eth1", "on wan .*wan has no carrier", FAR,
+    ).says("connect the lower interfaces", fix="host1: ip link set eth1 up"),
+    "stale snat": iptables("host1", "iptables-nft", "nat", STALE_SNAT, "host1 does not have that address: .*192.0.2.77", FAR),
+    "stale legacy snat": iptables("host1", "iptables-legacy", "nat", STALE_SNAT, "to 192.0.2.77 .*does not have that", FAR).says(
+        "delete the NAT rule", ("host1", "iptables-legacy -t nat -S", "--to-source 192.0.2.77")
+    ),
+    "host's default route": Breakage("host1: ip route del default", HOSTS_ROUTE, "host1 has no route to 203.0.113.9", FAR).says(
+        "restore the default route"
+    ),
+    "host's default gateway": Breakage(
+        "host1: ip route replace default via 192.0.2.77", HOSTS_ROUTE, "via 192.0.2.77 .*gateway does not answer", FAR
+    ).says("correct the default route"),
+    "bridge that overlaps the outside": Breakage(
+        "host1: ip link add docker9 up type bridge\nhost1: ip address add 203.0.113.1/24 dev docker9",
+        "host1: ip link del docker9", "route 203.0.113.0/24 on docker9", FAR,
+    ).says("another subnet, or delete it"),
+    "forward policy, traced by a third host": Breakage(
+        "host1: iptables-legacy -P FORWARD DROP", "host1: iptables-legacy -P FORWARD ACCEPT", "accepts .*iptables-legacy", OUT
+    ).says(
+        "add the rules that this command prints", ("host1", "meshctl diff", "iptables-legacy -I FORWARD"), on="host3",
+        fix="host1: meshctl diff | grep -o 'iptables-legacy -I [^;]*' | sh -e",
+        undo="host1: iptables-legacy -P FORWARD ACCEPT\nhost1: iptables-legacy -F",
+    ),
+    "uplink's tc filter": diverted("host2", "eth0", "ingress", "dport 4789 0xffff", "diverted by a tc filter on host2's eth0").says(
+        "; otherwise "
+    ),
 }  # fmt: skip
 
 BETWEEN_HOSTS = {
-    "closed port": nft("lan", "bridge", "forward", "udp dport 4789 drop", "UDP 4789 from host1 to host2 is lost", command=False),
+    "closed port": nft("lan", "bridge", "forward", "udp dport 4789 drop", "UDP 4789 from host1 to host2 is lost").says(
+        "in the firewalls between the two hosts, in both"
+    ),
     "closed port beside harmless rules": Breakage(
         nft("lan", "bridge", "forward", "udp dport 4789 drop", "").script
         + "\nhost1: iptables-nft -t raw -A OUTPUT -p udp --dport 4789 -j NOTRACK"
@@ -271,28 +364,62 @@ BETWEEN_HOSTS = {
     ),
     "loss": nft(
         "lan", "bridge", "forward", "ip saddr 192.0.2.1 udp dport 4789 numgen inc mod 3 0 drop",
-        "are lost: the network from host1 to host2 loses", command=False,
-    ),
+        "are lost: the network from host1 to host2 loses",
+    ).says("look for congestion"),
     "size filter": nft(
-        "lan", "bridge", "forward", "udp dport 4789 meta length > 1200 drop", "drops tunnel packets by their size", command=False
-    ),
-    "nat": nft(
-        "lan", "bridge", "forward", "ip saddr 192.0.2.1 udp dport 4789 ip saddr set 192.0.2.99",
-        "arrives at host2 from 192.0.2.99 instead of 192.0.2.1", command=False,
-    ),
+        "lan", "bridge", "forward", "udp dport 4789 meta length > 1200 drop", "drops tunnel packets by their size"
+    ).says("check the MTU and the firewalls"),
+    "nat": NAT_BETWEEN.says("between the hosts from NAT", verdict="arrives at host2 from 192.0.2.99 instead of 192.0.2.1"),
     "silent outside": nft(
-        "lan", "ip", "input", "meta l4proto icmp drop", "cause is unknown: .* leave host1 by eth0", OUT, command=False
+        "lan", "ip", "input", "meta l4proto icmp drop", "cause is unknown: .* leave host1 by eth0", OUT
+    ).says("starting there with", ("host1", "ping .*", "100% packet loss")),
+    "refusal outside": nft("lan", "ip", "input", "tcp dport 80 reject with tcp reset", "192.0.2.254 refuses", OUT + " --port 80").says(
+        "check the listeners and rules: ", ("lan", "ss -ltn; nft list ruleset", "(?s):80 .*dport 80 reject")
     ),
+    "machine that is off": Breakage(
+        "lan: ip address del 192.0.2.50/32 dev br0\nhost1: ip neigh flush to 192.0.2.50", "lan: ip address add 192.0.2.50/32 dev br0",
+        "192.0.2.50 does not answer ARP", "web 192.0.2.50",
+    ).says("start or connect that machine"),
+    "partition": nft(
+        "lan", "bridge", "forward", "ip saddr 192.0.2.1 ip daddr 192.0.2.2 drop", "only through a third host"
+    ).says("repair the network between"),
+    "narrow path": NARROW.says("widen the path"),
+    "narrow path beside a rate limit": both(NARROW, qdisc("host1", "eth0", "tbf rate 1gbit burst 90000 limit 900000", "")).says(
+        "check that the burst exceeds", ("host1", "tc -s [^)]*", r"burst (\d{{5}}b|\d\dKb)"), fix=NARROW.undo
+    ),
+    "closed tcp port": nft(
+        "lan", "bridge", "forward", "ip saddr 192.0.2.1 ip daddr 192.0.2.2 tcp dport 7947 drop", "TCP 7947 from host1 to host2",
+        "ping host2",
+    ).says("in the firewalls on and between"),
+    "closed gossip port": nft(
+        "lan", "bridge", "forward", "ip saddr 192.0.2.1 ip daddr 192.0.2.2 udp dport 7947 drop", "UDP 7947 from host1 to host2 is lost",
+        "ping host2",
+    ).says("in both directions"),
 }  # fmt: skip
 
-BREAKAGES = IN_CONTAINERS | ON_HOSTS | BETWEEN_HOSTS
+BY_OWN_RULES = {
+    "nat, traced by the receiver": NAT_BETWEEN.says(
+        "exempt the tunnel from NAT", verdict="meshd on host2 drops .*m_stranger", trace="db web", on="host2", stopped="host1"
+    ),
+    "legacy notrack": iptables("host1", "iptables-legacy", "raw", "PREROUTING -s {web} -j CT --notrack", "not masqueraded", OUT).says(
+        "delete that rule", ("host1", "nft list ruleset; .*", "-j CT --notrack")
+    ),
+    "peer's address on a network": added("host2", "ip route add 192.0.2.1 dev {bridge}", "looks forged", "ping host2").says(
+        "used twice", ("host2", "ip address; .*", "192.0.2.1 dev {bridge}")
+    ),
+}  # fmt: skip
+"""Faults that make one of meshd's own rules drop the probes. test_lab_advice.py has more."""
+
+BREAKAGES = IN_CONTAINERS | ON_HOSTS | BETWEEN_HOSTS | BY_OWN_RULES
 
 WARNINGS = {
     "queries on the host": nft("host1", "inet", "prerouting", "udp dport 53 drop", "cannot resolve .*host1 drops", priority=-300),
     "answers on the host": nft("host1", "inet", "output", "udp sport 7953 drop", "cannot resolve .*host1 drops the answers"),
     "queries in the container": nft("web", "inet", "output", "udp dport 53 drop", "web cannot resolve .*web drops its own"),
     "ipv6 alone": nft("host2", "bridge", "forward", "ip6 daddr {db6} drop", "over IPv6, host2 drops"),
-    "shaping": qdisc("host1", "eth0", "tbf rate 10mbit burst 30000 limit 300000", "tbf on host1's eth0", command=False),
+    "shaping": qdisc("host1", "eth0", "tbf rate 10mbit burst 30000 limit 300000", "tbf on host1's eth0").says(
+        "if the path is slow", ("host1", "tc -s .*", "rate 10Mbit")
+    ),
 }  # fmt: skip
 """Faults that leave the traced path working."""
 

@@ -1,6 +1,7 @@
 """Three containers on a lab's hosts, with the means to break, trace and test the paths between them."""
 
 import json
+import re
 import subprocess
 import sys
 from contextlib import contextmanager
@@ -19,6 +20,15 @@ server = socket.create_server((sys.argv[1], int(sys.argv[2])))
 print(flush=True)
 while True: server.accept()[0].close()
 """
+
+
+def advised(found, words):
+    """Check that a verdict's or step's remedy contains ``words``, and return the remedy.
+
+    The caller then follows the advice. tests/unit/diagnose/test_diagnose_remedies.py looks for these calls.
+    """
+    assert words in found["remedy"], found
+    return found["remedy"]
 
 
 class Site:
@@ -46,30 +56,55 @@ class Site:
                 f"{name}_port": f"mh{made['id'][:8]}",
             }
         self.words |= {
-            "subnet": v4.network, "bits": v4.network.prefixlen, "gateway": v4.network[1], "nobody": v4.network[-2],
+            "lan": lab.lan, "subnet": v4.network, "bits": v4.network.prefixlen, "gateway": v4.network[1], "nobody": v4.network[-2],
             "bits6": v6.network.prefixlen, "gateway6": v6.network[1],
             "host1_mac": json.loads(one.run("ip", "-j", "link", "show", "eth0").stdout)[0]["address"],
             "lan_mac": json.loads(wires.ip("-j", "-n", lab.lan, "link", "show", "br0"))[0]["address"],
         }  # fmt: skip
 
     def shell(self, where, line):
+        env = next((host.environment() for host in self.lab.hosts if host.name == where), None)
         return subprocess.run(
-            [*self.enter[where], "sh", "-c", line], capture_output=True, text=True, check=False
+            [*self.enter[where], "sh", "-c", line], env=env, capture_output=True, text=True, check=False
         )
+
+    def look(self, remedy, where, command, shows):
+        """Run the part of ``remedy`` that matches ``command``, and check that its output matches ``shows``."""
+        printed = re.search(command, remedy)
+        assert printed, remedy
+        done = self.shell(where, printed[0])
+        assert re.search(shows.format(**self.words), done.stdout), f"{printed[0]}: {done.stdout}{done.stderr}"
+
+    @contextmanager
+    def broken(self, case):
+        """Apply a Breakage while the block runs."""
+        if case.stopped:
+            self.lab.host(case.stopped).stop()
+        try:
+            self.run(case.script, check=True)
+            yield
+        finally:
+            self.run(case.undo, check=False)
+            if case.stopped:
+                self.lab.host(case.stopped).start()
 
     def run(self, script, *, check):
         for line in script.format(**self.words).splitlines():
             done = self.shell(*line.split(": ", 1))
             assert not (check and done.returncode), f"{line}: {done.stderr}"
 
-    def trace(self, arguments):
-        done = self.host.meshctl("-o", "json", "trace", *arguments.format(**self.words).split())
+    def trace(self, arguments, on="host1"):
+        """Run `meshctl trace ARGUMENTS` or, if they begin with the word ping, `meshctl ARGUMENTS`."""
+        words = arguments.format(**self.words).split()
+        done = self.lab.host(on).meshctl("-o", "json", *["trace"] * (words[0] != "ping"), *words)
         assert not done.stderr
         return json.loads(done.stdout)
 
     def flows(self, arguments):
-        """Test a path without meshctl: five full-size pings, or a connection."""
+        """Test a path without meshctl: five full-size pings, or a connection. Between hosts, repeat the ping."""
         source, target, *port = arguments.format(**self.words).split()
+        if source == "ping":
+            return self.trace(arguments)["ok"]
         address = self.words.get(target, target)
         if port:
             test = f"{sys.executable} -Sc \"import socket; socket.create_connection(('{address}', {port[1]}), 1)\""
@@ -83,6 +118,6 @@ class Site:
         with subprocess.Popen(command, stdout=subprocess.PIPE) as server:
             try:
                 assert server.stdout.readline()
-                yield
+                yield server
             finally:
                 server.kill()

@@ -11,7 +11,7 @@ from meshctl.lab.host import wait_for
 from meshctl.lab.ping import ping
 from tests.lab import dnssite, wireguard
 from tests.lab.commands.breakages import BREAKAGES, REMEDIES, WARNINGS, iptables, nft, restored
-from tests.lab.commands.site import Site
+from tests.lab.commands.site import Site, advised
 from tests.lab.labtools import long_except
 from tests.support.alerts import page
 
@@ -21,8 +21,11 @@ QUICK = ("route via nobody", "input", "loss")
 @pytest.fixture(scope="module")
 def site(lab3):
     made = Site(lab3)
+    made.run(
+        "lan: ip address add 203.0.113.9/32 dev lo\nlan: ip address add 192.0.2.50/32 dev br0", check=True
+    )
     with ExitStack() as servers:
-        for name in ("near", "db"):
+        for name in ("near", "db", "lan"):
             servers.enter_context(made.serving(name, "", 80))
         yield made
 
@@ -31,9 +34,8 @@ def site(lab3):
 def test_the_cause_is_named_and_traffic_flows_after_the_remedy(site, name):
     case = BREAKAGES[name]
     wait_for("the path works", 40, lambda: site.flows(case.trace))
-    try:
-        site.run(case.script, check=True)
-        found = site.trace(case.trace)
+    with site.broken(case):
+        found = site.trace(case.trace, case.on)
         shown = "\n".join(
             f"{step['step']} {step['state']}: {step['detail']} {step['remedy']}" for step in found["steps"]
         )
@@ -41,16 +43,17 @@ def test_the_cause_is_named_and_traffic_flows_after_the_remedy(site, name):
         assert re.search(case.verdict.format(**site.words), found["verdict"]), shown
         step = next(step for step in found["steps"] if step["state"] == "wrong")
         assert bool(step["command"]) == case.command, shown
+        assert case.advice in found["remedy"], shown
+        for look in case.looks:
+            site.look(found["remedy"], *look)
         if case.command:
             assert found["remedy"].endswith(step["command"])
             assert re.search(".*".join(REMEDIES.get(name, "").split()), step["command"])
             done = site.shell(step["inside"] or step["host"], step["command"])
             assert not done.returncode, f"{step['command']}: {done.stderr}"
         else:
-            site.run(case.undo, check=True)
+            site.run(case.fix or case.undo, check=True)
         wait_for(f"traffic flows after: {found['remedy']}", 15, lambda: site.flows(case.trace))
-    finally:
-        site.run(case.undo, check=False)
 
 
 @pytest.mark.parametrize(
@@ -77,7 +80,9 @@ def test_a_service_that_listens_only_on_localhost_is_told_from_one_that_is_not_r
     trace = "web near --port 81"
     assert site.trace(trace)["verdict"] == "nothing listens on port 81 of near"
     with site.serving("near", "127.0.0.1", 81):
-        assert site.trace(trace)["verdict"].endswith("the service listens only on 127.0.0.1")
+        found = site.trace(trace)
+        assert found["verdict"].endswith("the service listens only on 127.0.0.1")
+        advised(found, "start the service in")
     with site.serving("near", str(site.words["near"]), 81):
         assert site.trace(trace)["ok"]
 
@@ -145,7 +150,7 @@ def test_differing_vxlan_ports_are_named_and_traffic_flows_once_they_agree(site)
         wait_for("the path breaks", 30, lambda: not site.flows("web db"))
         found = site.trace("web db")
         assert found["verdict"] == "host1 uses the VXLAN port 4789, and host2 uses 8472"
-        assert found["remedy"] == "set the same [vxlan] port on all hosts, and restart meshd"
+        advised(found, "set the same [vxlan] port on all hosts, and restart meshd")
     finally:
         restart(4789)
     wait_for("traffic flows", 30, lambda: site.flows("web db"))
@@ -159,6 +164,7 @@ def test_a_device_that_is_down_while_its_daemon_is_stopped_is_named_on_that_host
         two.run("ip", "link", "set", port, "down")
         found = site.trace("web db")
         assert re.search("either no daemon runs on host2.*the cause is unknown", found["verdict"])
+        advised(found, "meshd then repairs its devices")
         assert f"{port} (the host's end of a container's veth pair) is down" in two.meshctl("doctor").stderr
     finally:
         two.start()
@@ -199,6 +205,9 @@ def test_a_fault_beside_a_working_path_is_a_warning_and_ends_with_the_remedy(sit
         site.run(case.script, check=True)
         step = warning(site.trace(case.trace))
         assert re.search(case.verdict.format(**site.words), step["detail"]), step
+        assert case.advice in step["remedy"]
+        for look in case.looks:
+            site.look(step["remedy"], *look)
         if case.command:
             assert not site.shell(step["inside"] or step["host"], step["command"]).returncode
         else:
