@@ -42,7 +42,7 @@ from meshd.plan.changes.ops import (
     RenameLink,
     SetFirewall,
 )
-from meshd.plan.changes.stale_flows import doubt, recreated
+from meshd.plan.changes.stale_flows import doubt, is_forwarded, recreated, withdrawn
 from meshd.plan.objects import Addr, FdbKey, FdbTarget
 
 RUN_ROWS = 200
@@ -169,9 +169,13 @@ class Applier:
     def _change_elements(self, kind: type, ops: Sequence[Any]) -> None:
         """Add or delete nftables set elements atomically, then delete outdated conntrack entries."""
         puts = {op.key: op.value for op in ops} if kind is PutElement else {}
-        gone = {} if puts else {op.key: b"" for op in ops}
+        have = self._firewall.elements
+        gone = {} if puts else {op.key: have.get(op.key, b"") for op in ops}
+        ports = withdrawn({of: value for of, value in gone.items() if of in have})
         self._firewall.change(puts, gone)
         self._conntrack.forget(doubt(puts, gone, self._firewall.elements), self._local)
+        if ports:
+            self._conntrack.forget_udp({port for port, *_ in ports}, functools.partial(is_forwarded, ports))
 
     def _set_firewall(self, op: SetFirewall) -> None:
         whole = dict(op.elements)

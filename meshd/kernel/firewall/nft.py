@@ -37,7 +37,8 @@ from meshd.plan.firewall import script
 UNKNOWN = "# our tables, not as meshd set them"
 """The placeholder that is reported as the ruleset text if meshd does not recognise its nftables tables.
 
-That happens if another program modified the tables, or another version of meshd created them.
+That happens if another program modified the tables, or another version of meshd created them. It also happens
+while tables from this cluster's former VXLAN port exist, so that the reconciler replaces those too.
 """
 
 _SEAL = re.compile(PREFIX + r"seal_([0-9a-f]{16})_([0-9a-f]{16})\Z")
@@ -120,10 +121,15 @@ class Firewall:
         else:
             listing, seal = self._listing(families)
             texts = {_hash(text): text for text in (self._text, candidate) if text}
-            if seal is None or seal[1] != listing or seal[0] not in texts:
+            if (
+                seal is None
+                or seal[1] != listing
+                or seal[0] not in texts
+                or self._former(held := self.held())
+            ):
                 self._epoch = None
                 return UNKNOWN, {}
-            self._text, self.elements = texts[seal[0]], self.held()
+            self._text, self.elements = texts[seal[0]], held
         self._epoch = epoch  # from before the read, so that a change during the read causes another one
         return self._text, dict(self.elements)
 
@@ -200,12 +206,29 @@ class Firewall:
         clear = nfttool.deletion(self.table, families)
         if (self.table + _FAST_PATH, "netdev") in self.socket.tables():
             clear += f"delete table netdev {self.table}{_FAST_PATH}\n"
+        clear += "".join(nfttool.deletion(name, [family]) for name, family in self._former(elements))
         self.socket.run(clear + script(text, elements | self._learned_to_keep(), self.table, self._sets))
         self._text, self.elements = "", {}
         if created := self._families():
             listing, _ = self._listing(created)
             self.socket.run(f"add chain {created[0]} {self.table} {PREFIX}seal_{_hash(text)}_{listing}\n")
         self._text, self.elements, self._epoch = text, elements, epoch
+
+    def _former(self, elements: Elements) -> list[tuple[str, str]]:
+        """Return the name and family of each table that this cluster created under another VXLAN port.
+
+        Table names contain the port, so such tables look like another cluster's. Their rules would go on
+        forwarding published ports and enforcing policies that have changed since. They are recognised by
+        listing one of our bridges, which are named in ``elements``.
+        """
+        if self._of_feature:
+            return []
+        tables = self.socket.tables()
+        others = {name for name, family in tables if family == "inet" and _ANOTHERS.match(name)} - {
+            self.table
+        }
+        former = {name for name in others if any(of in elements for of in self._read(name, ["bridges"]))}
+        return [(name, family) for name, family in tables if name.partition("_")[0] in former]
 
     def _learned_to_keep(self) -> Elements:
         """Return the set elements that rules added at run time and that must survive replacing the tables."""

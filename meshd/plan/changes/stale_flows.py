@@ -5,13 +5,14 @@ would keep going to an endpoint that no longer exists. The outdated connections 
 
 * those of addresses that a local endpoint has released;
 * those to a published port that now has another destination;
+* UDP flows to a port that is no longer published, which never end while the client keeps sending;
 * outgoing ones that started while meshd's tables were missing, and so are not masqueraded.
 """
 
-from collections.abc import Container, Iterable, Mapping, Set
+from collections.abc import Container, Iterable, Iterator, Mapping, Set
 from typing import NamedTuple
 
-from meshd.plan.elements import Element, key_fields, value_fields, virtual
+from meshd.plan.elements import PROTOCOLS, Element, key_fields, value_fields, virtual
 
 NAMED, EVERYWHERE = ("publish4", "publish6"), ("everywhere4", "everywhere6")
 PORT_ADDRESSES = ("targets4", "targets6")
@@ -58,15 +59,33 @@ def doubt(
     ``puts`` holds the added elements, ``gone`` the deleted ones, and ``have`` all current ones. A virtual
     address (``--opt vip=``) never counts as released, because another endpoint may be using it.
     """
-    published = [
-        Published(None if of.set in EVERYWHERE else key_fields(of)[0], *_ports(of), *_leads(of, value))
-        for of, value in puts.items()
-        if of.set in EVERYWHERE or of.set in NAMED
-    ]
     given_up = _addresses(gone)
     if given_up:
         given_up -= {ip for ip in given_up if virtual(ip) in have} | _addresses(puts)
-    return FlowChanges(tuple(published), frozenset(given_up))
+    return FlowChanges(tuple(_published(puts)), frozenset(given_up))
+
+
+def withdrawn(deleted: Mapping[Element, bytes]) -> set[tuple[int, bytes, int]]:
+    """Return the UDP ports that deleting these elements unpublishes while their endpoint keeps its address.
+
+    Each is (the host's port, the endpoint's address, the container's port).
+    """
+    given_up = _addresses(deleted)
+    udp = (one for one in _published(deleted) if one.protocol == PROTOCOLS["udp"])
+    return {(one.dport, one.ip, one.port) for one in udp if one.ip not in given_up}
+
+
+def is_forwarded(ports: Container[tuple[int, bytes, int]], tracked: ConntrackEntry) -> bool:
+    """Return whether DNAT sends a connection to one of the ``ports`` that ``withdrawn`` returned."""
+    return tracked.dst != tracked.from_ and (tracked.dport, tracked.from_, tracked.from_port) in ports
+
+
+def _published(elements: Mapping[Element, bytes]) -> Iterator[Published]:
+    for of, value in elements.items():
+        if of.set in EVERYWHERE or of.set in NAMED:
+            yield Published(
+                None if of.set in EVERYWHERE else key_fields(of)[0], *_ports(of), *_leads(of, value)
+            )
 
 
 def recreated(whole: Mapping[Element, bytes]) -> FlowChanges:
