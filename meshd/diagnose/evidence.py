@@ -16,7 +16,7 @@ import msgspec
 import structlog
 import trio
 
-from meshd.diagnose import survey
+from meshd.diagnose import overlap, survey
 from meshd.diagnose.facts import Answer, End, Facts, HexId, Interface, Seen, Survey
 from meshd.diagnose.inside import from_sight
 from meshd.diagnose.routing import Packet
@@ -202,6 +202,8 @@ async def look(cluster: Cluster, asked: Question) -> Facts:
             nursery.start_soon(note, "carried", mtuwatch.measure, cluster, bytes.fromhex(other))
         if asked.watch:
             nursery.start_soon(note, "rows", _rows, cluster, asked)
+            if network is not None:
+                nursery.start_soon(note, "overlaps", overlap.steps, cluster, network, asked.ends)
             nursery.start_soon(_send_probes, cluster, asked)
             if _is_here(cluster, target) and not asked.internal and not asked.udp:
                 nursery.start_soon(note, "answer", answered, target.ip, asked.port)

@@ -206,6 +206,7 @@ class Facts(msgspec.Struct, frozen=True):
     checksums: str = ""  # the checksum offload problem of this host's NICs, if any
     tunnel: tuple[str, str] | None = None  # why this host's end of the encrypted tunnel is down, and a hint
     survey: Survey | None = None
+    overlaps: tuple[Step, ...] = ()  # this host's routes that overlap the network at an end's address
 
 
 class Silence(msgspec.Struct, frozen=True):

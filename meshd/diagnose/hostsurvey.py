@@ -1,7 +1,7 @@
 """The checks of `meshctl doctor` that ask the kernel whether this host can reach its own containers.
 
-They send no probes. They report a route that bypasses a network's bridge, a bridge port that does not
-forward, and a rate limit on the interface to the other hosts.
+They send no probes. They report a route that bypasses a network's bridge or overlaps its subnet, a bridge
+port that does not forward, and a rate limit on the interface to the other hosts.
 """
 
 import itertools
@@ -17,6 +17,7 @@ from meshd.diagnose.causes import Place
 from meshd.diagnose.facts import Step, Survey
 from meshd.diagnose.routing import Packet
 from meshd.model import Endpoint, text_ip
+from meshd.networks import overlaps
 from meshd.plan import names
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.hooks import WARN, Finding
@@ -44,6 +45,7 @@ async def findings(cluster: Cluster) -> list[Finding]:
         found = await cluster.reconciler.in_kernel_thread(
             survey.survey, devices, packets, survey.Counters({}, {}, {})
         )
+        overlapping = await overlaps.read(cluster, overlaps.in_use(cluster))
     except Exception:  # pyroute2 may fail on a newer kernel's messages; doctor's other checks still run
         log.exception("survey failed")
         return []
@@ -52,6 +54,9 @@ async def findings(cluster: Cluster) -> list[Finding]:
     result = [
         Finding("routes", WARN, each.detail, each.command) for each in itertools.islice(faults, FINDINGS_MAX)
     ]
+    # doctor lists the active alarms itself, but an alarm names only one route and may be seconds behind.
+    unreported = [alarm for _, alarm in overlapping if alarm not in cluster.alarms.active()]
+    result += [Finding("routes", WARN, alarm.text, alarm.remedy) for alarm in unreported[:FINDINGS_MAX]]
     uplink = found.devices.get("underlay")
     if uplink is not None and uplink.root_qdisc not in causes.PLAIN_QDISCS:
         detail = f"the tc qdisc {uplink.root_qdisc} on {uplink.name} may limit or delay container traffic"

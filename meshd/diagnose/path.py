@@ -622,6 +622,11 @@ def _unexplained(path: Path, steps: list[Step]) -> list[Step]:
 def _unknown(path: Path, name: str, what: str, steps: list[Step]) -> Step:
     """Describe a failure of unknown cause: where the probes were last seen, and what is ruled out."""
     lost = next((step for step in steps if step.step == journey.LOST), Step("", "unknown", ""))
+    suspects = causes.suspects(path.devices())
+    for overlap in (*path.of(path.source).overlaps, *path.of(path.target).overlaps):
+        if name == "reply" and overlap.host == lost.host and not suspects:
+            detail = f"{what}: {lost.detail}; the likely cause is that {overlap.detail}"
+            return msgspec.structs.replace(overlap, detail=detail)
     failed = {step.step for step in steps if step.state != "ok"}
     passed = [step for step in steps if step.state == "ok" and step.step not in failed]
     ruled_out = dict.fromkeys(
@@ -629,7 +634,7 @@ def _unknown(path: Path, name: str, what: str, steps: list[Step]) -> Step:
         for step in passed
     )
     detail = f"{what}; the cause is unknown" + (f": {lost.detail}" if lost.detail else "")
-    if suspects := causes.suspects(path.devices()):
+    if suspects:
         detail += f"; suspected: {', '.join(suspects)}"
     if listed := ", ".join(filter(None, ruled_out)):
         detail += f"; ruled out: {listed}"

@@ -24,7 +24,7 @@ from meshd.kernel.firewall.nft import Firewall, ForeignPort
 from meshd.kernel.firewall.packetwatch import PacketWatch
 from meshd.kernel.firewall.rulesets import RulesetTables
 from meshd.kernel.host import forwarding, neighlimits, offload, sockets, underlay
-from meshd.kernel.host.underlay import Underlay
+from meshd.kernel.host.underlay import HostRoute, Underlay
 from meshd.kernel.netlink import netlink
 from meshd.kernel.netlink.own_events import OwnEvents
 from meshd.kernel.netlink.watch import Watch
@@ -215,6 +215,10 @@ class Namespace:
         Raises KernelError, or ConfigError if this host has no usable address.
         """
         return underlay.read_underlay(self._netlink, wanted, cluster_mark)
+
+    def routes(self, cluster_mark: str) -> list[HostRoute]:
+        """Return the host's routes, except those of this cluster's networks. Raises KernelError."""
+        return underlay.read_routes(self._netlink, cluster_mark)
 
     def lacking(self) -> dict[str, str]:
         """Map each device kind that this kernel lacks to the feature that needs it. Raises KernelError."""

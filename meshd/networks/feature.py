@@ -8,6 +8,7 @@ from meshd.model import Kind, Network
 from meshd.networks.conflicts import ConflictWatch
 from meshd.networks.ensure import ensure_bridge
 from meshd.networks.grant_requests import GrantRequests
+from meshd.networks.overlaps import OverlapWatch
 from meshd.networks.removal import finish_removals, keep_if_in_use
 from meshd.networks.routes import ROUTES
 from meshd.runtime.cluster import Cluster
@@ -28,6 +29,7 @@ def _hooks(cluster: Cluster) -> Hooks:
         on_record={Kind.NETWORK: network_changed, Kind.LOCAL_NETWORK: network_changed},
         jobs=[
             Job(ConflictWatch(cluster).check),
+            Job(OverlapWatch(cluster).check),
             Job(partial(finish_removals, cluster)),
             Job(partial(ensure_bridge, cluster)),
         ],

@@ -6,7 +6,7 @@ import msgspec
 
 from meshd.errors import BadRequest, Conflict, NotFound, Unavailable
 from meshd.model import ID_BYTES, HostId, Item, Kind, Network, NetworkId, Version, text_first, text_id
-from meshd.networks import encryption, vxlans
+from meshd.networks import encryption, overlaps, vxlans
 from meshd.plan import desired, recovered
 from meshd.plan.host.parents import missing_feature
 from meshd.plan.names import NAME_HEX
@@ -231,9 +231,10 @@ async def planned(
                 f"parent {name[:80]!r} is not a valid interface name",
                 "use 1 to 15 characters, or an alternative name that `ip link` shows on this host",
             )
+    hosts = cluster.hosts if builtin else await overlaps.with_live_routes(cluster, request.subnets)
     network = plan_network(
         request, network_id, creator=cluster.me, created_ms=cluster.wall_ms(), networks=claims,
-        hosts=cluster.hosts, pools=cluster.settings.pools, secret=cluster.secret, builtin=builtin,
+        hosts=hosts, pools=cluster.settings.pools, secret=cluster.secret, builtin=builtin,
         vnis=vnis,
     )  # fmt: skip
     await encryption.check(cluster, network)

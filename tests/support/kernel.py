@@ -72,6 +72,7 @@ class FakeKernel:
         self.fail_create = None
         self.fail_delete = None
         self.vxlans = []
+        self.host_routes = []
         self.sockets = []
         self.elsewhere = []
         self.addresses = {bytes((192, 0, 2, 1))}
@@ -92,6 +93,9 @@ class FakeKernel:
 
     def foreign_vxlans(self, cluster_mark):
         return self.vxlans
+
+    def routes(self, cluster_mark):
+        return list(self.host_routes)
 
     def published_elsewhere(self):
         return list(self.elsewhere)

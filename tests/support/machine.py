@@ -83,7 +83,7 @@ class Machine(FakeKernel):
     def listeners(self, *_):
         return []
 
-    published_elsewhere = foreign_vxlans = listeners
+    published_elsewhere = foreign_vxlans = routes = listeners
 
     def far_end(self, device):
         return None

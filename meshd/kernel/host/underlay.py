@@ -5,7 +5,8 @@ plan/host/ownaddress.py chooses the address.
 
 import ipaddress
 import socket
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
+from typing import NamedTuple
 
 import msgspec
 
@@ -17,9 +18,11 @@ from meshd.kernel.host import offload
 from meshd.kernel.netlink import frames, netlink
 from meshd.kernel.rows import addresses, hostroutes
 from meshd.kernel.rows.hostroutes import RTA_DST, RTA_OIF, RTA_PREFSRC, RTM_GETROUTE, RTMSG, RTN_UNICAST
+from meshd.model import text_ip
 from meshd.plan import names
 from meshd.plan.host import ownaddress
 from meshd.plan.host.ownaddress import AddressCriteria, Held
+from meshd.state.addresses.layout import Prefix
 
 INWARD = ("dummy", "vxlan")
 """Kinds of device whose addresses other hosts cannot reach directly.
@@ -44,6 +47,22 @@ class Underlay(msgspec.Struct, frozen=True):
     held: tuple[Held, ...] = ()  # all addresses of this host
 
 
+class HostRoute(NamedTuple):
+    """A route in the main routing table that does not belong to this cluster's networks."""
+
+    prefix: Prefix
+    device: str  # the first one, if the route has several next hops
+    via: str = ""  # the gateway, if there is one
+    connected: bool = False  # the kernel added the route for an address of the device
+
+
+def read_routes(link: netlink.Netlink, mark: str) -> list[HostRoute]:
+    """Read the routes whose prefixes ``Underlay.routes`` lists. Raises KernelError."""
+    devices = {seen.ifindex: seen for seen in linkdump.read(link)}
+    routes = [*hostroutes.read(link, socket.AF_INET), *hostroutes.read(link, socket.AF_INET6)]
+    return [*_host_routes(routes, devices, mark)]
+
+
 def read_underlay(link: netlink.Netlink, wanted: AddressCriteria, mark: str) -> Underlay:
     """Find the underlay. Raises KernelError, or ConfigError if this host has no usable address.
 
@@ -52,11 +71,7 @@ def read_underlay(link: netlink.Netlink, wanted: AddressCriteria, mark: str) -> 
     """
     devices = {seen.ifindex: seen for seen in linkdump.read(link)}
     held = addresses.read(link)
-    ours = {
-        index
-        for index, seen in devices.items()
-        if names.alias_network(seen.alias, mark) is not None and not names.is_lan_bridge(seen.alias)
-    }
+    ours = _ours(devices, mark)
     numbers = {seen.name: index for index, seen in devices.items()}
 
     def source(destination: bytes, card: str) -> bytes | None:
@@ -68,7 +83,7 @@ def read_underlay(link: netlink.Netlink, wanted: AddressCriteria, mark: str) -> 
     holder = next(devices[a.ifindex] for a in held if a.ip == ip and a.ifindex in devices)
     routes = {family: hostroutes.read(link, family) for family in (socket.AF_INET, socket.AF_INET6)}
     loopback = {index for index, seen in devices.items() if seen.name == "lo"}
-    prefixes = _own_prefixes([*routes[socket.AF_INET], *routes[socket.AF_INET6]], ours | loopback)
+    prefixes = _prefixes(_host_routes([*routes[socket.AF_INET], *routes[socket.AF_INET6]], devices, mark))
     mtu, leave_by = holder.mtu, [holder.ifindex]
     # If the host's address is on lo, assume that a routing daemon announces the address. Packets then leave
     # through the devices of the default routes.
@@ -134,13 +149,33 @@ def _told(
     ]
 
 
-def _own_prefixes(routes: Iterable[hostroutes.RouteInfo], excluded: set[int]) -> tuple[str, ...]:
-    """Return the destination prefixes of the host's routes, excluding meshd's networks."""
-    networks = {
-        ipaddress.ip_network((route.ip, route.prefix), strict=False)
-        for route in routes
-        if route.prefix and not (route.devices and set(route.devices) <= excluded)
-        if not (route.via and route.protocol == ROUTE_PROTOCOL)  # skip our routes to remote ipvlans
+def _ours(devices: Mapping[int, LinkInfo], mark: str) -> set[int]:
+    """Return the ifindexes of the devices of this cluster's networks."""
+    return {
+        index
+        for index, seen in devices.items()
+        if names.alias_network(seen.alias, mark) is not None and not names.is_lan_bridge(seen.alias)
     }
-    kept = [n for n in networks if not (n.is_link_local or n.is_multicast or n.is_loopback)]
-    return tuple(map(str, sorted(kept, key=lambda n: (n.version, n.network_address.packed, n.prefixlen))))
+
+
+def _host_routes(
+    routes: Iterable[hostroutes.RouteInfo], devices: Mapping[int, LinkInfo], mark: str
+) -> Iterator[HostRoute]:
+    """Yield the host's routes, excluding default routes and those of meshd's networks."""
+    excluded = _ours(devices, mark) | {index for index, seen in devices.items() if seen.name == "lo"}
+    for route in routes:
+        if not route.prefix or (route.devices and set(route.devices) <= excluded):
+            continue
+        if route.via and route.protocol == ROUTE_PROTOCOL:
+            continue  # our route to a remote ipvlan
+        prefix = ipaddress.ip_network((route.ip, route.prefix), strict=False)
+        if not (prefix.is_link_local or prefix.is_multicast or prefix.is_loopback):
+            device = next((devices[index].name for index in route.devices if index in devices), "")
+            via = text_ip(route.via) if route.via else ""
+            yield HostRoute(prefix, device, via, route.protocol == hostroutes.RTPROT_KERNEL)
+
+
+def _prefixes(routes: Iterable[HostRoute]) -> tuple[str, ...]:
+    """Return the routes' destination prefixes, sorted."""
+    found = {route.prefix for route in routes}
+    return tuple(map(str, sorted(found, key=lambda n: (n.version, n.network_address.packed, n.prefixlen))))

@@ -15,6 +15,7 @@ from meshd.diagnose.facts import (
     Rule,
     Seen,
     Silence,
+    Step,
     Survey,
     Underlay,
 )
@@ -192,6 +193,15 @@ def test_counters_and_odd_routes_are_not_blamed_where_the_probes_passed():
     }
     assert "the cause is unknown" in judge(broken(noisy, noisy)).verdict
     assert judge(broken(noisy, noisy | seen(THERE, out=Seen()))).verdict.endswith("is lost on the way")
+
+
+@pytest.mark.parametrize(("host", "blamed"), [("host2", True), ("host1", False)])
+def test_an_overlapping_route_is_blamed_only_on_the_host_where_the_probes_disappear(host, blamed):
+    overlap = {"overlaps": (Step("route", "wrong", "a route overlaps", host, "delete it"),)}
+    here, there = ({}, overlap) if host == "host2" else (overlap, {})
+    found = judge(broken(here, there | seen(THERE, out=Seen(frozenset({"arrives"})))))
+    assert found.verdict.endswith("the likely cause is that a route overlaps") == blamed
+    assert (found.remedy == "delete it") == blamed
 
 
 def test_drops_in_a_busy_uplinks_queue_are_not_blamed_for_a_closed_port():
