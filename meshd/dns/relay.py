@@ -29,6 +29,7 @@ EXPIRY_S = 25.0
 SWEEP_S = 0.25
 SHARING_MAX = 32  # limit on unanswered queries per upstream socket, whose buffer must hold their replies
 BATCH = 64  # replies handled before other tasks get their turn
+FAILED = (message.SERVFAIL, message.REFUSED)  # the response codes with which a server gives no answer
 
 _DATAGRAM = socket.SOCK_DGRAM | socket.SOCK_NONBLOCK  # computed once, because enum operators are slow
 _RECVERR = {socket.AF_INET: (socket.IPPROTO_IP, 11), socket.AF_INET6: (socket.IPPROTO_IPV6, 25)}
@@ -76,6 +77,8 @@ class Relay:
         self._busy = trio.Event()
         self._unsent: list[tuple[_socket.socket, bytes]] = []  # queries that ``flush`` will send
         self._replies: list[tuple[_Query, bytes]] = []  # replies that ``flush`` will send
+        # Whether a query was relayed, and whether one was answered, since outage.py last reset these flags.
+        self.asked = self.answered = False
 
     def is_open(self, peer: Any) -> bool:
         """Return whether the client socket address ``peer`` has an unanswered query that others can join.
@@ -182,7 +185,9 @@ class Relay:
         else:
             if len(reply) < 4 or reply[:2] not in query.ids:
                 return True
-            if query.flow or reply[3] & message.RCODE not in (message.SERVFAIL, message.REFUSED):
+            if usable := reply[3] & message.RCODE not in FAILED:
+                self.answered = True
+            if usable or query.flow:
                 self._replies.append((query, reply))
                 query.ids.remove(reply[:2])
                 if not query.ids:

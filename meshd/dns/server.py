@@ -14,7 +14,9 @@ from typing import Any
 import structlog
 import trio
 
+from meshd import shell
 from meshd.alarms import AlarmKind
+from meshd.dns import outage
 from meshd.dns.directory import Directory
 from meshd.dns.otherbridges import OtherBridges
 from meshd.dns.redirect import Redirect
@@ -78,6 +80,11 @@ class Resolver:
             return sorted(self._upstream, key=lambda server: server != resolver)
         return [resolver] if resolver in self.redirected else self._resolvers.own
 
+    def relays_for(self, source: str) -> bool:
+        """Return False if the container with the address ``source`` is only on internal networks."""
+        client = self._directory.client(source)
+        return client is None or not client.internal
+
     def check_redirect(self) -> None:
         """Reinstall the DNS redirect now, because a new network may need a routing rule for DNS replies."""
         self._check_now.set()
@@ -94,7 +101,12 @@ class Resolver:
             try:
                 sockets = [stack.enter_context(sock) for sock in passed or _listen()]
             except OSError as error:
-                self._alarm(f"port {NAME_PORT} cannot be used: {error.strerror}")
+                users = shell.command("ss", "-tulpn", f"sport = :{NAME_PORT}")
+                self._alarm(
+                    f"port {NAME_PORT} cannot be used: {error.strerror}",
+                    f"stop the program that uses it ({users}), then run",
+                    "systemctl restart meshd",
+                )
                 return
             await self._serve(sockets, stack.enter_context(contextlib.closing(Flows())))
 
@@ -115,6 +127,7 @@ class Resolver:
             nursery.start_soon(self._keep_redirect)
             nursery.start_soon(self.other_bridges.run)
             nursery.start_soon(self._udp.run, udp)
+            nursery.start_soon(outage.watch, self._cluster, self._udp.relay, lambda: self.upstream_for(""))
             for sock in tcp:
                 nursery.start_soon(streams.run, sock)
             for sock in udp[:1]:

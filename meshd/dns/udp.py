@@ -41,7 +41,7 @@ class UdpServer:
         self, directory: Directory, router: Router, slots: int, queries: Counter[str], refused: Counter[str]
     ) -> None:
         self._directory, self._router, self._queries, self._refused = directory, router, queries, refused
-        self._relay = Relay(slots, refused)
+        self.relay = Relay(slots, refused)
         self._epoll = select.epoll()
         self._pacer = Pacer(self._epoll)
         # By file descriptor: the socket, its local address, and its client ("" for a listening socket).
@@ -68,7 +68,7 @@ class UdpServer:
             for listener in listeners:
                 self._watch(listener, "")
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(self._relay.run)
+                nursery.start_soon(self.relay.run)
                 nursery.start_soon(self._pacer.run)
                 while True:
                     await trio.lowlevel.wait_readable(self._epoll)
@@ -139,7 +139,8 @@ class UdpServer:
         return True
 
     def _relay_all(self, local: Any, queries: Sequence[tuple[bytes, Any]]) -> None:
-        relay = self._relay
+        relay = self.relay
+        relay.asked = True
         peers = {peer for _, peer in queries if not relay.is_open(peer)}
         routes = {peer: self._router(socket.IPPROTO_UDP, local, peer) for peer in peers}
         for packet, peer in queries:

@@ -14,7 +14,7 @@ import trio
 import trio.testing
 
 from meshd.config import parse
-from meshd.dns import directory, relay, resolvconf, server, tcp, udp
+from meshd.dns import directory, outage, relay, resolvconf, server, tcp, udp
 from meshd.dns.server import Resolver
 from meshd.errors import KernelError
 from meshd.model import Address, Attachment, Endpoint, Network, Rank, Subnet
@@ -273,4 +273,25 @@ async def test_a_port_that_is_taken_is_an_alarm(rig, monkeypatch):
     monkeypatch.setattr(server, "NAME_PORT", rig.udp.getsockname()[1])
     with rig.udp, rig.tcp:
         await rig.resolver.run([])
-    assert "cannot be used: Address already in use" in rig.host.alarms["names"]
+    assert "cannot be used: Address already in use; stop the program" in rig.host.alarms["names"]
+
+
+async def test_the_relay_notes_queries_and_only_real_answers(rig):
+    await rig.site(FIRST, code=dns.rcode.SERVFAIL)
+    await rig.start([FIRST, SECOND])
+    noted = rig.resolver._udp.relay
+    await rig.ask("client1")
+    assert (noted.asked, noted.answered) == (False, False)
+    await rig.ask("example.org")
+    assert (noted.asked, noted.answered) == (True, False)
+    await rig.site(SECOND, code=dns.rcode.NXDOMAIN)
+    await rig.ask("example.org")
+    assert noted.answered
+
+
+@pytest.mark.parametrize(("code", "works"), [(0, True), (dns.rcode.REFUSED, False), (None, False)])
+async def test_resolvers_work_if_one_answers_for_the_root_zone(rig, monkeypatch, code, works):
+    monkeypatch.setattr(outage, "ANSWER_S", 30 if code is not None else 0.05)
+    await rig.site(SECOND, code=code)
+    await rig.start()
+    assert await outage.any_answers([FIRST, SECOND]) == works
