@@ -7,7 +7,8 @@ from meshd.diagnose import trace
 from meshd.diagnose.facts import End, Step, Verdict
 from meshd.diagnose.journey import DNS_PORT
 from meshd.diagnose.trace import Lookup, TraceRequest
-from meshd.dns.server import Resolver
+from meshd.dns import outage
+from meshd.dns.server import ALARM, Resolver
 from meshd.dns.zone import DOMAIN
 from meshd.plan.names import NAME_PORT, NAME_SERVERS
 from meshd.runtime.cluster import Cluster
@@ -26,37 +27,58 @@ async def diagnose(cluster: Cluster, request: TraceRequest, lookup: Lookup) -> V
     source, resolver = (await trace.ends(cluster, request.source, request.target)).source, request.target
     symptom = f"{source.name} cannot resolve {lookup.name}"
     result = f"its resolver {resolver} {RESULTS[lookup.answer]}"
+    server, here, inner = (
+        cluster.part(Resolver),
+        source.host == cluster.me.hex(),
+        lookup.name.endswith(DOMAIN),
+    )
+
+    def wrong(detail: str, remedy: str) -> Verdict:
+        return Verdict(False, detail, remedy, [Step("name", "wrong", detail, source.host_name, remedy)])
+
+    for alarm in cluster.alarms.active() if here and (inner or resolver in NAME_SERVERS) else ():
+        if alarm.kind is ALARM:
+            advice = alarm.text.removeprefix(alarm.summary).removeprefix("; ") or "meshctl doctor"
+            return wrong(f"{symptom}, as {alarm.summary}", f"on {source.host_name}, {advice}")
+    if here and not inner and lookup.direct == "unknown" and not server.relays_for(source.ip):
+        return wrong(
+            f"{symptom}: {source.name} is only on internal networks, where only cluster names resolve",
+            f"check the name; for outside names, attach {source.name} to a network that is not internal",
+        )
+    upstream = server.upstream_for(resolver) if here and not inner else ()
     faults: list[Step] = []
-    relayed = source.host == cluster.me.hex() and not lookup.name.endswith(DOMAIN)
-    upstream = cluster.part(Resolver).upstream_for(resolver) if relayed else ()
     if lookup.answer != "unknown":
         queries = msgspec.structs.replace(request, port=DNS_PORT, udp=True)
         target, to = End(f"its resolver {resolver}", resolver), [(each, NAME_PORT) for each in NAME_SERVERS]
         faults = await trace.translated_faults(cluster, queries, source, target, to, upstream)
-    if faults:
+    # A resolver that is silent about one name may only be waiting for that domain's name servers.
+    if faults and not (faults[0].step == "resolver" and await outage.any_answers(upstream)):
         step = msgspec.structs.replace(faults[0], detail=f"{symptom}: {faults[0].detail}")
-    elif lookup.direct == "answered":
-        detail = f"{symptom}: {result}, while meshd's name server {NAME_SERVERS[0]} answers it"
+        return Verdict(False, step.detail, step.remedy, [step])
+    if lookup.direct == "answered":
         remedy = (
-            f"put `nameserver {NAME_SERVERS[0]}` first in {source.name}'s /etc/resolv.conf (Docker: --dns); "
-            "meshd redirects only queries for the host's own resolvers"
+            f"put `nameserver {NAME_SERVERS[0]}` first in {source.name}'s /etc/resolv.conf (Docker: --dns)"
         )
-        step = Step("name", "wrong", detail, source.host_name, remedy)
-    elif lookup.answer == lookup.direct == "unknown":
-        step = Step(
-            "name", "wrong", f"{symptom}: {result}", source.host_name, "check the name and its DNS record"
+        if resolver not in server.redirected:
+            remedy += "; meshd redirects only queries for the host's own resolvers"
+        return wrong(f"{symptom}: {result}, while meshd's name server {NAME_SERVERS[0]} answers it", remedy)
+    if lookup.answer == lookup.direct == "unknown":
+        family = "IPv6" if ":" in source.ip else "IPv4"
+        return wrong(
+            f"{symptom}: {result}, or has no {family} address for it", "check the name and its DNS record"
+        )
+    detail = f"{symptom}; the cause is unknown: {result}"
+    if resolver not in NAME_SERVERS:
+        detail += f", and meshd's name server {NAME_SERVERS[0]} {RESULTS[lookup.direct]}"
+    if not upstream:
+        return wrong(detail, f"on {source.host_name}: meshctl doctor")
+    detail += f"; meshd relays such names to {', '.join(upstream)}, "
+    if faults or await outage.any_answers(upstream):
+        detail += (
+            "which answers other queries: the name's domain may be broken, "
+            "or the container's network may not reach that resolver"
         )
     else:
-        detail = f"{symptom}; the cause is unknown: {result}"
-        if resolver not in NAME_SERVERS:
-            detail += f", and meshd's name server {NAME_SERVERS[0]} {RESULTS[lookup.direct]}"
-        remedy = f"on {source.host_name}: meshctl doctor"
-        if upstream:
-            detail += (
-                f"; meshd relays such names to {', '.join(upstream)}, so either that resolver fails, "
-                "or the container's network may not reach it"
-            )
-            test = shell.command("dig", f"@{upstream[0]}", lookup.name)
-            remedy = f"test that resolver from {source.host_name}: {test}"
-        step = Step("name", "wrong", detail, source.host_name, remedy)
-    return Verdict(False, step.detail, step.remedy, [step])
+        detail += "which fails other queries too"
+    test = shell.command("dig", f"@{upstream[0]}", lookup.name)
+    return wrong(detail, f"test that resolver on {source.host_name}: {test}")

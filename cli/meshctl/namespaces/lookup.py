@@ -14,7 +14,9 @@ DNS_PORT = 53
 A, AAAA = 1, 28
 NOERROR, NXDOMAIN = 0, 3
 HEADER_BYTES, POINTER = 12, 0xC0
-ANSWER_S = 1.5
+# A query is sent up to three times, so that neither a slow resolver nor one lost datagram looks like a
+# failure. Together, the attempts wait about as long as libc does for one server.
+ATTEMPTS, ANSWER_S = 3, 1.7
 SERVERS_MAX = 3  # libc ignores further name servers
 FILE_BYTES_MAX = 1 << 16
 
@@ -33,20 +35,24 @@ def query(name: str, kind: int = A) -> bytes:
 
 
 def ask(server: str, name: str, kind: int, wait_s: float = ANSWER_S) -> Answer:
-    """Query a server for a name's address."""
+    """Query a server for a name's address. If ``wait_s`` is 0, only send one query."""
     with socket.socket(socket.AF_INET6 if ":" in server else socket.AF_INET, socket.SOCK_DGRAM) as sock:
         sock.settimeout(wait_s)
         try:
             sock.connect((server, DNS_PORT))
         except OSError:
             return Answer("unreachable")
-        try:
-            sock.send(query(name, kind))
-            return parse(sock.recv(4096), kind)
-        except ConnectionRefusedError:
-            return Answer("refused")
-        except OSError:
-            return Answer("silent")
+        for _ in range(ATTEMPTS):
+            try:
+                sock.send(query(name, kind))
+                return parse(sock.recv(4096), kind)
+            except TimeoutError:
+                continue
+            except ConnectionRefusedError:
+                return Answer("refused")
+            except OSError:
+                break
+        return Answer("silent")
 
 
 def parse(reply: bytes, kind: int) -> Answer:

@@ -36,7 +36,7 @@ def site(lab2, tmp_path_factory):
     ("resolver", "name", "fault", "verdict"),
     [
         (CLOSED, "www", None, NO_ANSWER.format(CLOSED)),
-        (FIRST, "silent", None, NO_ANSWER.format(FIRST)),
+        (FIRST, "silent", None, f"relays such names to {FIRST}, which answers other queries"),
         (FIRST, "code-2", None, f"answers with an error .*relays such names to {FIRST}"),
         (FIRST, "code-5", None, f"answers with an error .*relays such names to {FIRST}"),
         (FIRST, "www", added("host1", f"ip route add blackhole {FIRST}", ""), f"host1 discards packets to {FIRST}"),

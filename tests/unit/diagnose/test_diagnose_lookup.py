@@ -1,0 +1,56 @@
+"""Explanations of a name that a container cannot resolve."""
+
+import pytest
+
+from meshd.diagnose import lookup, trace
+from meshd.diagnose.facts import Step
+from meshd.diagnose.trace import Lookup, TraceRequest
+from meshd.dns import outage, server
+from meshd.endpoints.request import AttachRequest, Netns
+from meshd.networks.networks import create_network
+from meshd.state.networks.request import NetworkRequest
+from tests.support.cluster import BOOT
+from tests.support.world import World, attach
+
+
+async def host_with_web(**network):
+    (host,) = World(1).hosts
+    await create_network(host, NetworkRequest("blue", **network))
+    await attach(host, AttachRequest("blue", Netns(7, BOOT, "/p"), name="web"))
+    await host.part(server.Resolver)._directory.load()
+    return host
+
+
+async def explained(host, name, answer):
+    return await lookup.diagnose(host, TraceRequest("web", "169.254.53.53"), Lookup(name, answer, answer))
+
+
+@pytest.mark.parametrize(
+    ("internal", "verdict"), [(True, "only on internal networks"), (False, "does not know")]
+)
+async def test_an_internal_network_is_told_from_a_wrong_name(internal, verdict):
+    assert (
+        verdict in (await explained(await host_with_web(internal=internal), "a.example", "unknown")).verdict
+    )
+
+
+@pytest.mark.parametrize(("works", "verdict"), [(True, "which answers other queries"), (False, "it is down")])
+async def test_a_resolver_is_blamed_only_if_it_fails_other_queries_too(monkeypatch, works, verdict):
+    async def faults(*_):
+        return [Step("resolver", "wrong", "it is down")]
+
+    async def any_answers(_):
+        return works
+
+    monkeypatch.setattr(trace, "translated_faults", faults)
+    monkeypatch.setattr(outage, "any_answers", any_answers)
+    monkeypatch.setattr(server.Resolver, "upstream_for", lambda *_: ["192.0.2.53"])
+    assert verdict in (await explained(await host_with_web(), "a.example", "silent")).verdict
+
+
+async def test_the_name_servers_alarm_explains_a_cluster_name():
+    host = await host_with_web()
+    host.alarms.report(server.ALARM("a firewall drops the queries", remedy="open it"))
+    found = await explained(host, "db.blue.mesh.internal", "silent")
+    assert found.verdict.endswith("as a firewall drops the queries")
+    assert found.remedy == "on host1, run: open it"
