@@ -10,17 +10,18 @@ from ipaddress import ip_address
 from typing import NamedTuple
 
 from meshd import shell
-from meshd.diagnose import causes, evidence, journey, relay, trace
+from meshd.diagnose import backends, causes, evidence, journey, relay, trace
 from meshd.diagnose.causes import Place, Traffic
 from meshd.diagnose.facts import End, Facts, Seen, Silence, Step, Survey, Verdict
 from meshd.diagnose.path import AWAY
 from meshd.diagnose.trace import TraceRequest
-from meshd.model import EndpointId, HostId, text_first, text_ip
+from meshd.model import EndpointId, HostId, Service, text_first, text_id, text_ip
 from meshd.plan.desired import BRIDGED_DRIVERS
 from meshd.plan.publish import Publication, readable
+from meshd.policy import scenes
 from meshd.runtime.cluster import Cluster
 from meshd.services import spec
-from meshd.services.table import ServiceTable
+from meshd.services.table import ServiceTable, service_id
 
 LISTED_MAX = 10  # limit on the published ports that a verdict lists
 EXAMINED_MAX = 3  # limit on the backends of a service that are examined
@@ -33,7 +34,7 @@ class _Publisher(NamedTuple):
     name: str
     endpoints: list[EndpointId]  # the containers that get new connections
     port: int  # the container port to which the published port is forwarded
-    inspect: str  # the `meshctl ... inspect` command for this endpoint or service, suggested as a remedy
+    service: Service | None = None
 
 
 async def diagnose(cluster: Cluster, request: TraceRequest) -> Verdict:
@@ -68,9 +69,8 @@ async def diagnose(cluster: Cluster, request: TraceRequest) -> Verdict:
 
     faults: list[Step] = []
     facts: Facts | Silence = Facts()
-    if publisher is not None and not publisher.endpoints:
-        what = f"{publisher.name} publishes port {port}, but has no backend that is ready"
-        faults.append(Step("backends", "wrong", what, remedy=publisher.inspect))
+    if publisher is not None and publisher.service is not None and not publisher.endpoints:
+        faults.append(_no_backend(cluster, publisher.service, port))
     elif reply is not None:  # without root on the source's host, there are no probes to watch
         containers = publisher.endpoints[: evidence.TRANSLATED_MAX] if publisher is not None else []
         ips = [trace.end_of(cluster, id_, len(ip_address(client).packed)).ip for id_ in containers]
@@ -80,8 +80,16 @@ async def diagnose(cluster: Cluster, request: TraceRequest) -> Verdict:
         facts = (await trace.ask_all(relay.Hosts(cluster, [host.hex()]), asked, watch))[host.hex()]
     if isinstance(facts, Facts):
         what = f"connections from {source.name} to port {port}"
+        seen = _arrivals(facts)
+        if publisher is not None and seen.dropped.endswith("_policy") and client != source.ip:
+            faults += _denied(cluster, publisher, client)
         faults += _host_faults(place, facts, what, port, published=publisher is not None)
-        if publisher is not None and not faults and "taken" not in _arrivals(facts).stages:
+        # A container that ignores its own host explains nothing if the probes never arrived at that host.
+        if (
+            publisher is not None
+            and not faults
+            and (reply is None or (seen.stages and "taken" not in seen.stages))
+        ):
             faults += await _container_faults(cluster, publisher, address, detail)
 
     steps = [step for step in verdict.steps if step.state != "wrong" and step.step != journey.LOST]
@@ -91,7 +99,7 @@ async def diagnose(cluster: Cluster, request: TraceRequest) -> Verdict:
     if not faults:
         result = "is refused" if reply is not None and reply.answer == "refused" else "gets no answer"
         symptom = f"{source.name}'s connection to {address} port {port} {result}"
-        faults.append(_unexplained(published, facts, symptom, client))
+        faults.append(_unexplained(cluster, publisher, published, facts, symptom, client))
     steps = [step for step in steps if step.step != "reply"]
     return Verdict(False, faults[0].detail, faults[0].remedy, [*steps, faults[0]])
 
@@ -133,21 +141,36 @@ def _publisher(
                 name = trace.end_of(cluster, id_).name
                 listed.append(f"{each} by {name}")
                 if each.clash(wanted) is not None:
-                    inspect = shell.meshctl("endpoint", "inspect", id_.hex()[:12])
-                    found = _Publisher(name, [id_], each.inner + port - each.first, inspect)
+                    found = _Publisher(name, [id_], each.inner + port - each.first)
     table = cluster.part(ServiceTable)
-    for service_id, service in table.items():
+    for id_, service in table.items():
         targets = {each.port: each.target for each in spec.port_maps(service.ports) if each.protocol == "tcp"}
         for mapping in spec.port_maps(service.published):
             name = f"service {service.name}"
             listed.append(f"{mapping} by {name}")
             matches = (mapping.port, mapping.protocol) == (port, "tcp") and mapping.target in targets
             if found is None and matches and any(len(each) == len(ip.packed) for each in service.ips):
-                active = [each.id for each in table.backends(service_id) if each.active]
-                full_name = f"{cluster.networks.shown(service.network)}/{service.name}"
-                inspect = shell.meshctl("service", "inspect", full_name)
-                found = _Publisher(name, active, targets[mapping.target], inspect)
+                active = [each.id for each in table.backends(id_) if each.active]
+                found = _Publisher(name, active, targets[mapping.target], service)
     return found, sorted(listed)
+
+
+def _no_backend(cluster: Cluster, service: Service, port: int) -> Step:
+    """Report that a service which publishes ``port`` has no backend to forward connections to."""
+    what = f"service {service.name} publishes port {port}, but has no backend that is ready"
+    if cluster.part(ServiceTable).backends(service_id(service.network, service.name)):
+        name = f"{cluster.networks.shown(service.network)}/{service.name}"
+        return Step("backends", "wrong", what, remedy=shell.meshctl("service", "inspect", name))
+    return backends.missing(cluster, service, what)
+
+
+def _denied(cluster: Cluster, publisher: _Publisher, client: str) -> Iterator[Step]:
+    """Report that the network policy keeps the address ``client`` from an endpoint's published port."""
+    if publisher.service is None and (endpoint := cluster.endpoints.get(publisher.endpoints[0])) is not None:
+        ip = trace.end_of(cluster, publisher.endpoints[0], len(ip_address(client).packed)).ip
+        judged = scenes.judge(cluster, client, ip, str(publisher.port), text_id(endpoint.network))
+        if not judged.allowed:
+            yield Step("policy", "wrong", f"the policy denies {judged.reason}", remedy=judged.remedy)
 
 
 def _arrivals(facts: Facts) -> Seen:
@@ -192,9 +215,22 @@ async def _container_faults(
     return []
 
 
-def _unexplained(published: Step, facts: Facts | Silence, symptom: str, client: str) -> Step:
+def _unexplained(
+    cluster: Cluster,
+    publisher: _Publisher | None,
+    published: Step,
+    facts: Facts | Silence,
+    symptom: str,
+    client: str,
+) -> Step:
     """Describe a failed connection for which the target host's evidence shows no cause."""
-    host, remedy = published.host, f"on {published.host}: meshctl status; meshctl diff; nft list ruleset"
+    host = published.host
+    remedy = f"on {host}: meshctl status; meshctl diff; nft list ruleset; iptables-legacy-save"
+    ends = [
+        trace.end_of(cluster, id_)
+        for id_ in (publisher.endpoints if publisher else ())
+        if id_ in cluster.endpoints
+    ]
     seen = _arrivals(facts) if isinstance(facts, Facts) else Seen()
     if isinstance(facts, Silence):
         last, remedy = f"{host} could not be asked ({facts.why})", facts.remedy
@@ -205,12 +241,13 @@ def _unexplained(published: Step, facts: Facts | Silence, symptom: str, client: 
         last = f"the probes match another program's rule on {host}: {seen.changed}"
     elif "taken" in seen.stages:
         last = f"{host} delivers the probes to its own sockets, not to a container"
-    elif "port_out" in seen.stages and not facts.seen.get("back_bare", Seen()).stages:
+    elif ends and "port_out" in seen.stages and not facts.seen.get("back_bare", Seen()).stages:
         last = (
-            f"the probes reach the container, which answers its own host but not {client}: "
-            "it probably lacks a default route, or its firewall drops that address"
+            f"the probes reach the container, and no answer to {client} comes out: it may lack a default "
+            "route, answer through another interface, or have a firewall that drops that address"
         )
-        remedy = "look at the routes and firewall in the container"
+        look = shell.meshctl("trace", ends[0].id[:12], client)
+        remedy = f"check the routes and firewall in {ends[0].name}, as root on {ends[0].host_name}: {look}"
     elif "leaves" in seen.stages:
         last = f"{host} forwards the probes out of {seen.devices.get('leaves') or 'an interface'}"
     else:

@@ -7,6 +7,7 @@ import msgspec
 
 from meshd import shell
 from meshd.diagnose import published, trace
+from meshd.diagnose.backends import missing
 from meshd.diagnose.facts import End, Step, Verdict
 from meshd.diagnose.trace import Ends, TraceRequest
 from meshd.errors import BadRequest
@@ -59,10 +60,6 @@ async def diagnose(cluster: Cluster, request: TraceRequest) -> Verdict:
     inspect = shell.meshctl("service", "inspect", f"{network}/{service.name}")
     if port and port not in tcp:
         return _wrong(steps, "port", f"service {service.name} has no TCP port {port}", inspect)
-    if not backends:
-        wanted = f"the labels {','.join(service.selector)}" if service.selector else "its name or alias"
-        what = f"service {service.name} has no backend: no endpoint on {network} has {wanted}"
-        return _wrong(steps, "backends", what, f"start one; meshctl endpoint ls -o wide --network {network}")
     if not active:
         fault = _none_ready(cluster, found, backends, failures, port, tcp.get(port, 0))
         return Verdict(False, fault.detail, fault.remedy, [*steps, fault])
@@ -75,16 +72,26 @@ async def diagnose(cluster: Cluster, request: TraceRequest) -> Verdict:
         probes = msgspec.structs.replace(request, port=port)
         for fault in await trace.translated_faults(cluster, probes, source, found.target, to):
             return Verdict(False, fault.detail, fault.remedy, [*steps, fault])
-    for backend in [each for each in active if text_id(each.id) != source.id][:TRACED_MAX]:
-        direct = await trace.trace(cluster, TraceRequest(source.id, text_id(backend.id), tcp.get(port, 0)))
+    what = f"{there} does not answer {source.name}"
+    for backend in active[:TRACED_MAX]:
+        if text_id(backend.id) == source.id:
+            direct = await trace.from_own_host(
+                cluster, backend.id, len(ip_address(source.ip).packed), tcp.get(port, 0)
+            )
+        else:
+            direct = await trace.trace(
+                cluster, TraceRequest(source.id, text_id(backend.id), tcp.get(port, 0))
+            )
         if not direct.ok:
             failed = [step for step in direct.steps if step.state == "wrong"]
             if failed[0].step == "port" and port:
                 first = _with_mapping(failed[0], service, port, tcp[port], f"{network}/{service.name}")
                 return Verdict(False, first.detail, first.remedy, [*steps, first, *failed[1:]])
+            if failed[0].step == "daemon" and request.reply is not None:  # traffic does not need the daemon
+                what += f"; the cause is unknown, as {backend.endpoint.name}'s host could not be asked"
+                return _wrong(steps, "daemon", f"{what}: {direct.verdict}", direct.remedy)
             return msgspec.structs.replace(direct, steps=steps + failed)
     if request.reply is not None:
-        what = f"{there} does not answer {source.name}"
         if request.reply.lossy:
             what = (
                 f"{request.reply.lost} of {request.reply.sent} connections from {source.name} to {there} fail"
@@ -103,7 +110,10 @@ def _none_ready(
     to: int,
 ) -> Step:
     """Report that a service has no ready backend. ``port`` is the service's port, ``to`` the backends'."""
+    if not backends:
+        return missing(cluster, found.service, f"service {found.service.name} has no backend")
     service, what = found.service, f"no backend of service {found.service.name} is ready"
+    name = f"{cluster.networks.shown(service.network)}/{service.name}"
     backend = next((each for each in backends if each.id in failures), backends[0])
     id_, host = text_id(backend.id)[:12], cluster.host_name(backend.endpoint.host)
     if backend.endpoint.draining:
@@ -111,9 +121,12 @@ def _none_ready(
     look = shell.meshctl("trace", found.source.id[:12], id_, *(("--port", to) if to else ()))
     remedy = f"examine {backend.endpoint.name}, as root on {host}: {look}"
     if any(failures.get(each.id) != f"port {to}: connection refused" for each in backends[:LISTED_MAX]):
+        if failure := failures.get(backend.id):
+            what += f": {backend.endpoint.name} fails the health check {service.check} ({failure})"
+            update = shell.meshctl("service", "update", name, "--check", "CHECK")
+            remedy = f"if the check is wrong: {update}; otherwise {remedy}"
         return Step("backends", "wrong", what, remedy=remedy)
     what = f"the health check's connections to that port are refused, so {what}"
-    name = f"{cluster.networks.shown(service.network)}/{service.name}"
     return _with_mapping(Step("backends", "wrong", what, remedy=remedy), service, port, to, name)
 
 

@@ -11,7 +11,8 @@ from meshd.model import Endpoint, Isolation, NetworkId
 from meshd.networks import networks
 from meshd.plan.firewall import isolates_ports
 from meshd.policy import requests
-from meshd.policy.examine import Outcome, Party, Scene, explain, imagined_note, selector_for
+from meshd.policy.decide import Policy
+from meshd.policy.examine import Outcome, Party, Scene, explain, imagined_note, selector_for, short_id
 from meshd.policy.peers import Role, endpoint_peer
 from meshd.policy.records import Policies
 from meshd.policy.selectors import (
@@ -29,6 +30,7 @@ from meshd.policy.selectors import (
 )
 from meshd.runtime.cluster import Cluster
 from meshd.services.table import ServiceTable
+from meshd.state import labels
 
 BY_NAME = (Form.NAME, Form.NAME_OR_SERVICE)
 
@@ -86,7 +88,7 @@ def judge(cluster: Cluster, source: str, destination: str, port: str, network: s
         )
     (id_,) = found
     outcomes = scenes[id_].examine(*ends, ports)
-    return _judgement(scenes[id_], cluster.networks.shown(id_) or "", outcomes, ends, ports)
+    return _judgement(cluster, id_, scenes[id_], outcomes, ends, ports)
 
 
 def judge_trace(
@@ -94,17 +96,19 @@ def judge_trace(
 ) -> Judgement | None:
     """Judge the flow that `meshctl trace` probes, which is a ping if ``port`` is 0.
 
-    Returns None if the source's network has no isolation.
+    Returns None if the source's network has no isolation, or if the target is a service without backends.
     """
     if not cluster.part(Policies).of(source.network).isolations:
         return None
     scene = scene_of(cluster, source.network, None if target is None else [target])
     called = scene.parties(parse_selector(ip))
+    if any(each.imagined for each in called):
+        return None
     own = next((each for each in source.ips if (len(each) == 16) == (":" in ip)), b"")
     caller = Party(source.name, endpoint_peer(source, own))
     ports = Ports(UDP if udp else TCP, port, port) if port else Ports(ICMP)
     outcomes = [outcome for each in called for outcome in scene.outcomes(caller, each, ports)]
-    return _judgement(scene, cluster.networks.shown(source.network) or "", outcomes, (None, None), ports)
+    return _judgement(cluster, source.network, scene, outcomes, (None, None), ports)
 
 
 def unmatched(cluster: Cluster, isolations: Sequence[Isolation]) -> list[str]:
@@ -136,15 +140,25 @@ def _is_on(selector: Selector, scene: Scene) -> bool:
 
 
 def _judgement(
-    scene: Scene, network: str, outcomes: list[Outcome], asked: Sequence[Selector | None], ports: Ports
+    cluster: Cluster,
+    id_: NetworkId,
+    scene: Scene,
+    outcomes: list[Outcome],
+    asked: Sequence[Selector | None],
+    ports: Ports,
 ) -> Judgement:
     """Combine the verdicts on sample flows into one judgement, which reports the flow that fares worst."""
+    network = cluster.networks.shown(id_) or ""
     if isolates_ports(scene.network) and any(
         each.source.peer.role is each.destination.peer.role is Role.ENDPOINT for each in outcomes
     ):
         return Judgement(False, f"network {network} keeps its endpoints apart (isolate-ports)", network)
     worst = max(outcomes, key=lambda each: [*map(bool, each.verdict[:3])])
     verdict, reason, remedy = worst.verdict, explain(worst), ""
+    if verdict.dropped or verdict.audited:
+        reason += _near_miss(
+            scene.policy, worst, (cluster.endpoints[each] for each in cluster.endpoints.on(id_))
+        )
     if verdict.dropped and any(each.verdict.allowed for each in outcomes):
         reason += "; other flows between them are allowed"
     if note := imagined_note([worst]):
@@ -157,7 +171,49 @@ def _judgement(
     port = worst.ports if ports.protocol and ports.first == ports.last else ports
     if (verdict.dropped or verdict.audited) and all(ends):
         remedy = requests.allow_command(network, ends[0], ends[1], [str(port)] if port.protocol else [])
-    rules = sorted({id_.hex() for each in outcomes for id_ in each.verdict.rules})
+    rules = sorted({rule.hex() for each in outcomes for rule in each.verdict.rules})
     return Judgement(
         verdict.allowed, reason, network, verdict.allowed and bool(verdict.audited), rules, remedy
     )
+
+
+def _near_miss(policy: Policy, denied: Outcome, endpoints: Iterable[Endpoint]) -> str:
+    """Describe a rule that would allow a denied flow but for one selector, or return "" if there is none.
+
+    The selector must resemble the endpoint's labels or name, or else match no endpoint at all.
+    """
+    source, destination, ports, _ = denied
+    sides = (destination, source, policy.permits_from, 1), (source, destination, policy.permits_to, 0)
+    misses = [
+        (
+            labels.mistyped(selector.value.split(","), party.peer.names + party.peer.labels),
+            selector,
+            party.name,
+            permit,
+        )
+        for party, other, permits, side in sides
+        for matched in policy.selectors.matching(other.peer)
+        for permit in permits(matched)
+        if party.peer.role is Role.ENDPOINT
+        and (selector := permit[:2][side]).form in (Form.NAME, Form.LABELS)
+        and selector.value not in policy.services
+        and permit.ports.covers(ports.protocol, ports.first)
+    ]
+    used = (
+        {each for endpoint in endpoints for each in policy.selectors.matching(endpoint_peer(endpoint))}
+        if misses
+        else set()
+    )
+    for similar, selector, name, permit in sorted(
+        misses, key=lambda each: (not each[0], each[1] in used, each)
+    ):
+        if similar or selector not in used:
+            rule = short_id(min(policy.permits[permit]))
+            why = (
+                f"it selects {selector.value}"
+                if selector in used
+                else f"{selector.value} matches no endpoint"
+            )
+            has = f", and {name} has {'' if selector.form is Form.LABELS else 'the name '}{','.join(similar)}"
+            return f"; rule {rule} would, but {why}{has if similar else ''}"
+    return ""

@@ -5,7 +5,8 @@ then share one tuple in memory (wire/items.py).
 """
 
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
+from itertools import takewhile
 
 from meshd.errors import BadRequest
 
@@ -90,3 +91,24 @@ def to_mapping(labels: Labels) -> dict[str, str]:
 def matches(labels: Labels, selector: Iterable[str]) -> bool:
     """Return whether ``labels`` include every "key=value" of the selector."""
     return all(label in labels for label in selector)
+
+
+def mistyped(wanted: Iterable[str], present: Sequence[str]) -> list[str]:
+    """Return the labels or names among ``present`` that ``wanted`` would match but for typing errors.
+
+    The result is empty unless each wanted one has a counterpart that is equal or differs by one slip.
+    """
+    found = [
+        each if each in present else next((other for other in present if _one_slip(each, other)), "")
+        for each in wanted
+    ]
+    return found if all(found) else []
+
+
+def _one_slip(one: str, other: str) -> bool:
+    """Return whether two texts differ only in case, in one character, or by two swapped characters."""
+    one, other = one.lower(), other.lower()
+    for _ in range(2):  # strip the common start, and then the common end
+        same = sum(takewhile(bool, map(str.__eq__, one, other)))
+        one, other = one[same:][::-1], other[same:][::-1]
+    return max(len(one), len(other)) <= 1 or (len(one) == 2 and one == other[::-1])

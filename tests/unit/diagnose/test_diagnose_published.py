@@ -83,6 +83,11 @@ async def test_without_evidence_the_cause_is_unknown(site, seen, last):
     assert f"the cause is unknown: {last}" in (await traced(site, 8080, SILENT, seen)).verdict
 
 
+async def test_a_container_is_not_blamed_for_probes_that_never_reached_its_host(site):
+    found = await traced(site, 8080, SILENT, answer="silent")
+    assert "the cause is unknown: host2 saw no probe arrive" in found.verdict
+
+
 async def test_a_member_that_does_not_answer_leaves_the_cause_unknown(site):
     site.answers["host2", LOOK] = Unavailable("host2 did not answer", "try again")
     assert "the cause is unknown: host2 could not be asked" in (await traced(site, 8080, SILENT)).verdict

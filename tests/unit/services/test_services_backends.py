@@ -293,7 +293,30 @@ async def test_trace_lists_the_backends_and_why_each_is_out(autojump_clock, monk
         )
         await drain.set_draining(site.one, site.web1.id, draining=True)
         found = await traced.diagnose(site.one, TraceRequest("client", "blue/web"))
-        assert (found.ok, found.verdict) == (False, "no backend of service web is ready")
+        assert (found.ok, found.verdict.partition(":")[0]) == (False, "no backend of service web is ready")
         await manage.update(site.one, "web", ServiceUpdate(selector=("app=wbe",)))
         found = await traced.diagnose(site.one, TraceRequest("client", "web"))
-        assert found.verdict.endswith("no endpoint on blue has the labels app=wbe")
+        assert "no endpoint on blue has the labels app=wbe, but web" in found.verdict
+        assert "mistyped: meshctl service update blue/web --select app=web;" in found.remedy
+
+
+async def test_trace_does_not_blame_a_backends_stopped_daemon(autojump_clock, monkeypatch):
+    async def stopped(cluster, request):
+        step = Step("daemon", "wrong", "no daemon runs", "host2", "start it")
+        return Verdict(False, step.detail, step.remedy, [step])
+
+    monkeypatch.setattr(traced.trace, "trace", stopped)
+    async with running(monkeypatch) as site:
+        await attach(site.one, ask(cookie=8, name="client"))
+        found = await traced.diagnose(site.one, TraceRequest("client", "web", reply=Reply("silent")))
+        assert found.verdict.startswith("service web port 80 does not answer client; the cause is unknown")
+
+
+async def test_trace_quotes_a_failed_check_that_a_connection_would_not_show(autojump_clock, monkeypatch):
+    async with running(monkeypatch, "http:/ready") as site:
+        await attach(site.one, ask(cookie=8, name="client"))
+        for backend in (site.web1, site.web2):
+            site.fails(backend, "GET /ready returns status 404")
+        await trio.sleep(3)
+        found = await traced.diagnose(site.one, TraceRequest("client", "web"))
+        assert found.verdict.endswith("fails the health check http:/ready (GET /ready returns status 404)")
