@@ -1,6 +1,7 @@
 """Explains why a service has no backends."""
 
 from meshd import shell
+from meshd.diagnose import trace
 from meshd.diagnose.facts import Step
 from meshd.model import Service
 from meshd.runtime.cluster import Cluster
@@ -24,4 +25,6 @@ def missing(cluster: Cluster, service: Service, symptom: str) -> Step:
                 update = shell.meshctl("service", "update", f"{network}/{service.name}", *options)
                 remedy = f"if the selector is mistyped: {update}; otherwise {remedy}"
             break
+    else:
+        what, remedy = trace.unless_unheard(cluster, what, remedy)
     return Step("backends", "wrong", what, remedy=remedy)

@@ -225,7 +225,7 @@ def _unexplained(
 ) -> Step:
     """Describe a failed connection for which the target host's evidence shows no cause."""
     host = published.host
-    remedy = f"on {host}: meshctl status; meshctl diff; nft list ruleset; iptables-legacy-save"
+    remedy = f"on {host}: meshctl status; meshctl diff; nft list ruleset"
     ends = [
         trace.end_of(cluster, id_)
         for id_ in (publisher.endpoints if publisher else ())

@@ -94,25 +94,25 @@ class Hosts:
         Refusals are no evidence of loss: the kernel limits the rate of a firewall's ICMP rejections, so most
         rejected connections get no answer.
         """
-        address, lost, accepted = self._cluster.node.address_of(bytes.fromhex(host)), 0, 0
+        address, lost, accepted = self._cluster.node.address_of(bytes.fromhex(host)), set[int](), {-1}
         if address is None:
             return False
 
-        async def attempt() -> None:
-            nonlocal lost, accepted
+        async def attempt(number: int) -> None:
             try:
                 with suppress(ConnectionRefusedError), trio.fail_after(ATTEMPT_S):
                     await _connect(address.host, address.port)
-                    accepted += 1
+                    accepted.add(number)
             except (OSError, trio.TooSlowError):
-                lost += 1
+                lost.add(number)
 
         async with trio.open_nursery() as nursery:
-            for _ in range(ATTEMPTS):
-                nursery.start_soon(attempt)
+            for number in range(ATTEMPTS):
+                nursery.start_soon(attempt, number)
                 await trio.sleep(ATTEMPT_EVERY_S)
-        if accepted and lost >= LOSS_MIN:
-            self.connections_lost = lost, ATTEMPTS
+        # If no attempt succeeds after the first loss, a frozen daemon's listen queue may have filled up.
+        if len(lost) >= LOSS_MIN and min(lost) < max(accepted):
+            self.connections_lost = len(lost), ATTEMPTS
         return self.connections_lost is not None
 
     async def _query(self, host: str, name: str, question: Question, shape: type[T]) -> T:
@@ -192,9 +192,11 @@ async def _only_port_blocked(cluster: Cluster, host: HostId) -> Silence | None:
         return Silence(why, f"open TCP port {address.port} {there}", host_runs=True, timed_out=True)
     why = (
         f"{address} does not answer, although that address answers on another port: "
-        f"{name} seems to be up, and a firewall probably drops port {address.port}"
+        f"{name} seems to be up, and a firewall probably drops port {address.port}, "
+        "unless meshd there is frozen and its listen queue is full"
     )
-    return Silence(why, f"open UDP and TCP port {address.port} {there}", host_runs=True, timed_out=True)
+    remedy = f"open UDP and TCP port {address.port} {there}; to check meshd, {_restart_if_hung(name)}"
+    return Silence(why, remedy, host_runs=True, timed_out=True)
 
 
 async def _connect(ip: str, port: int) -> None:
@@ -212,5 +214,8 @@ def _hung(cluster: Cluster, host: HostId) -> Silence:
         "it may be frozen or overloaded, have another key or be too old for queries, "
         "or the network may drop large packets"
     )
-    remedy = f"check the path MTU, and on {name}: meshctl status; if that hangs, systemctl restart meshd"
-    return Silence(why, remedy, True)
+    return Silence(why, f"check the path MTU, and {_restart_if_hung(name)}", True)
+
+
+def _restart_if_hung(name: str) -> str:
+    return f"on {name}: meshctl status; if that hangs, systemctl restart meshd"

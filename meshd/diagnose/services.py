@@ -74,7 +74,7 @@ async def diagnose(cluster: Cluster, request: TraceRequest) -> Verdict:
             return Verdict(False, fault.detail, fault.remedy, [*steps, fault])
     what = f"{there} does not answer {source.name}"
     for backend in active[:TRACED_MAX]:
-        if text_id(backend.id) == source.id:
+        if itself := text_id(backend.id) == source.id:  # there is no path to follow, only a port to check
             direct = await trace.from_own_host(
                 cluster, backend.id, len(ip_address(source.ip).packed), tcp.get(port, 0)
             )
@@ -82,8 +82,10 @@ async def diagnose(cluster: Cluster, request: TraceRequest) -> Verdict:
             direct = await trace.trace(
                 cluster, TraceRequest(source.id, text_id(backend.id), tcp.get(port, 0))
             )
-        if not direct.ok:
-            failed = [step for step in direct.steps if step.state == "wrong"]
+        failed = [
+            step for step in direct.steps if step.state == "wrong" and (step.step == "port" or not itself)
+        ]
+        if failed:
             if failed[0].step == "port" and port:
                 first = _with_mapping(failed[0], service, port, tcp[port], f"{network}/{service.name}")
                 return Verdict(False, first.detail, first.remedy, [*steps, first, *failed[1:]])

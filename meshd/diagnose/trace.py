@@ -299,14 +299,28 @@ async def _find(cluster: Cluster, source: str, target: str) -> _Found:
         return _Found(*_pair(cluster, from_id, to_id, ip), item, _barred(cluster, from_id, to_id))
     if ip is None:
         hint = "meshctl endpoint ls lists them; or give an address"
-        for name in [cluster.host_name(m.id) for m in cluster.members.values() if m.state == State.FAILED][
-            :1
-        ]:
+        if name := _failed_host(cluster):
             hint += f". New endpoints on {name} are not known here, because gossip does not reach that host: "
             hint += shell.meshctl("ping", name)
         raise NotFound(f"no endpoint {target[:80]!r}", hint)
     outside = End(text_ip(ip), text_ip(ip))
     return _Found(end_of(cluster, from_id, len(ip)), outside, item, _barred_outside(cluster, from_id, ip))
+
+
+def _failed_host(tables: Tables) -> str:
+    """Return the name of a host that gossip does not reach, or "" if it reaches all."""
+    failed = (each.id for each in tables.members.values() if each.state == State.FAILED)
+    return next(map(tables.host_name, failed), "")
+
+
+def unless_unheard(tables: Tables, what: str, remedy: str) -> tuple[str, str]:
+    """Qualify the finding that an endpoint does not exist, if this host may only lack its record."""
+    if not (name := _failed_host(tables)):
+        return what, remedy
+    return (
+        f"{what}, unless it is new on {name}, which gossip does not reach",
+        f"if it is on {name}: {shell.meshctl('ping', name)}; otherwise {remedy}",
+    )
 
 
 async def source_on(cluster: Cluster, text: str, among: Collection[NetworkId]) -> EndpointId | None:
@@ -427,7 +441,8 @@ def _barred_outside(tables: Tables, source: EndpointId, ip: bytes) -> tuple[str,
         return what, f"attach {endpoint.name} to a network with an IPv{address.version} subnet"
     for subnet in network.subnets if network is not None else ():
         if address in ip_network(subnet.cidr) and str(address) != subnet.gateway and _is_ours(network):
-            return f"no endpoint on {name} has the address {address}", f"meshctl endpoint ls --network {name}"
+            listing = shell.meshctl("endpoint", "ls", "--network", name)
+            return unless_unheard(tables, f"no endpoint on {name} has the address {address}", listing)
     if network is not None and network.internal:
         what = f"network {name} is internal: nothing leaves it"
         return what, f"attach {endpoint.name} to another network too"

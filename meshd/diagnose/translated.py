@@ -81,7 +81,6 @@ class _Translated(Journey):
             if not ip_address(server).is_loopback:
                 yield from causes.misrouted(host, route if route and route.kind != "local" else None)
                 detail += f", or the network beyond {host} blocks UDP 53"
-            remedy = (
-                f"repair {server}, or name another resolver in {host}'s /etc/resolv.conf or [dns] upstream"
-            )
+            # Editing the host's resolv.conf would not help, because a running container keeps its resolvers.
+            remedy = f"repair {server}, or list others as [dns] upstream on {host} and restart meshd"
             yield Step("resolver", "wrong", detail, host.host, remedy)

@@ -128,7 +128,10 @@ def _name_steps(client: Client, ends: dict[str, Any], name: str) -> list[dict[st
     if pinned and not {target["ip"], ends["ipv6"]} & {*pinned}:
         detail = f"{source['name']}'s /etc/hosts gives {name} the address {pinned[0]}, not {target['ip']}"
         return [_name_step(source, detail, "remove that line")]
-    return [_name_step(source, f"{source['name']} resolves {ends['dns_name']}")] if fields else []
+    if not fields:
+        return []
+    other = "" if fields["address"] == target["ip"] else f" to {fields['address']}"
+    return [_name_step(source, f"{source['name']} resolves {ends['dns_name']}{other}")]
 
 
 def _warning(name: str, found: dict[str, Any], prefix: str = "") -> list[dict[str, Any]]:

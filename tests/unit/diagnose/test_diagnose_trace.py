@@ -318,7 +318,7 @@ async def test_a_blocked_gossip_port_is_told_from_a_host_that_is_off(site, autoj
     site.one.node.address_of = lambda _: Address("127.0.0.1", 7002)
     site.answers["host2", BEGIN], site.tcp.connect = Unavailable("no answer"), connect
     found = await site.ping("host2")
-    assert found.verdict.endswith("host2 seems to be up, and a firewall probably drops port 7002")
+    assert "host2 seems to be up, and a firewall probably drops port 7002, unless" in found.verdict
 
 
 @pytest.mark.parametrize("at", [BEGIN, LOOK, END])

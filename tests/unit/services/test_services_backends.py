@@ -312,6 +312,18 @@ async def test_trace_does_not_blame_a_backends_stopped_daemon(autojump_clock, mo
         assert found.verdict.startswith("service web port 80 does not answer client; the cause is unknown")
 
 
+async def test_trace_checks_only_the_port_of_a_backend_that_is_also_the_client(autojump_clock, monkeypatch):
+    async def own(*_):
+        steps = [Step("container", "wrong", "no answer"), Step("port", "wrong", "nothing listens")]
+        return Verdict(False, "no answer", "", steps)
+
+    monkeypatch.setattr(traced.trace, "from_own_host", own)
+    async with running(monkeypatch) as site:
+        await drain.set_draining(site.two, site.web2.id, draining=True)
+        found = await traced.diagnose(site.one, TraceRequest("web1", "web", reply=Reply("refused")))
+        assert found.verdict.endswith("to port 8000, but nothing listens")
+
+
 async def test_trace_quotes_a_failed_check_that_a_connection_would_not_show(autojump_clock, monkeypatch):
     async with running(monkeypatch, "http:/ready") as site:
         await attach(site.one, ask(cookie=8, name="client"))
