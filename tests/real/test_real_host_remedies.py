@@ -9,6 +9,10 @@ from bootedmesh import NETWORK, UNIT_S, VERSION, build, form, knows, pinged, wai
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 
+HELD = """#!/bin/sh
+for _ in $(seq 50); do [ ! -e /etc/hold ] || sleep 1; done
+exec /usr/sbin/nft.real "$@"
+"""
 # All hosts share this machine's clock, so only the daemon can be given another time.
 AHEAD = """
 import time
@@ -38,14 +42,15 @@ def all_is_well(first, second):
 def test_the_advice_for_a_slow_start_shows_what_the_daemon_waits_for(lan):
     first, second = lan.hosts
     second.sh("systemctl stop meshd; mv /usr/sbin/nft /usr/sbin/nft.real")
-    second.write("/usr/sbin/nft", '#!/bin/sh\nsleep 40\nexec nft.real "$@"\n', 0o755)
+    second.write("/etc/hold", "")
+    second.write("/usr/sbin/nft", HELD, 0o755)
     second.sh("systemctl start --no-block meshd")
-    wait_for("nft to hang", lambda: "sleep 40" in second.sh("ps -e -o args"), UNIT_S)
+    wait_for("nft to hang", lambda: "/bin/sh /usr/sbin/nft" in second.sh("ps -e -o args"), UNIT_S)
     command = re.search("starting: .* if this persists: (.*)", second.sh("meshctl status"))[1]
     shown = second.sh(command, check=False)
     assert "reading and adopting the kernel's state" in shown
     assert "/usr/sbin/nft" in shown
-    second.sh("cp -f /usr/sbin/nft.real /usr/sbin/nft.new; mv /usr/sbin/nft.new /usr/sbin/nft")
+    second.sh("rm /etc/hold")
     all_is_well(first, second)
 
 
@@ -56,7 +61,7 @@ def test_the_advice_for_a_wrong_clock_shows_that_nothing_synchronises_it(lan):
         found = json.loads(second.sh("meshctl -o json doctor", check=False))
         return next(each for each in found if each["check"] == "clock")
 
-    init = second.sh("find /opt/meshd -path '*/meshd/__init__.py'").strip()
+    init = "/usr/lib/meshd/meshd/__init__.py"
     right = second.sh(f"cat {init}")
     second.write(init, f"{right}\n{AHEAD}")
     second.sh("systemctl restart meshd")
