@@ -131,7 +131,10 @@ def _membership(path: Path) -> Iterator[Step]:
                 f"{end.host_name} is no member of the cluster any more: "
                 f"it {'was forgotten or expelled' if end.host_state == 'forgotten' else 'left'}"
             )
-            yield Step("member", "wrong", what, end.host_name, f"on {end.host_name}: meshctl join TOKEN")
+            anew = ", move /var/lib/meshd away and start meshd, then" * (end.host_state == "forgotten")
+            yield Step(
+                "member", "wrong", what, end.host_name, f"on {end.host_name}{anew}: meshctl join TOKEN"
+            )
 
 
 def _interfaces(path: Path) -> Iterator[Step]:

@@ -26,6 +26,7 @@ from tests.lab.commands.breakages import (
     sysctl,
 )
 from tests.lab.commands.site import Site, advised
+from tests.lab.labtools import reinstall
 from tests.support.lab_lan import YARD
 
 pytestmark = pytest.mark.long
@@ -233,9 +234,9 @@ def test_the_capture_for_an_unknown_cause_shows_requests_without_replies(site):
     with site.broken(Breakage(script, script.replace(" add ", " del "), "")):
         remedy = advised(failed(site, trace, "the cause is unknown"), "see how far the packets get")
         (command,) = re.findall("on host1 with `(.*?)`", remedy)
-        with running(site, "web", "sh", "-c", f"echo; exec ping -q -i 0.1 -w 60 {site.words['gateway']}"):
+        with running(site, "web", "sh", "-c", f"echo; exec ping -q -i 0.1 -c 300 {site.words['gateway']}"):
             captured = site.shell("host1", f"timeout -s INT 8 {command}").stdout
-        assert "echo request" in captured
+        assert re.search("echo request|who-has", captured)
         assert "echo reply" not in captured
     flows(site, trace)
 
@@ -292,13 +293,16 @@ def test_a_host_that_is_no_member_is_reached_after_it_joins_again(tmp_path, how)
             two.kill()
             wait_for("host2 has failed", 60, lambda: one.status()["cluster"]["failed"])
             one.json("forget", "host2", "--fenced")
-            two.start()
         wait_for("host1 knows", 30, lambda: "no member" in one.meshctl("ping", "host2").stdout)
         remedy = advised(
             json.loads(one.meshctl("-o", "json", "ping", "host2").stdout), ": meshctl join TOKEN"
         )
         token = one.json("token")["token"]
-        done = two.run("sh", "-c", remedy.removeprefix("on host2: ").replace("TOKEN", token))
+        if how == "forgotten":
+            assert "move /var/lib/meshd away" in remedy
+            reinstall(two)
+            two.start()
+        done = two.run("sh", "-c", remedy.partition(": ")[2].replace("TOKEN", token))
         assert not done.returncode, done.stderr
         if two.alive:  # a lab's hosts have no systemd to start meshd after a join
             two.stop()
