@@ -255,6 +255,20 @@ def test_an_entry_that_another_program_keeps_deleting_is_shown_and_restored_once
     flows(site, "web db", 150)
 
 
+def test_a_record_that_gossip_has_not_delivered_leads_to_the_filter(site, joined):
+    """The record arrives by TCP after some seconds, so a slow trace may miss the fault. Hence several tries."""
+    rule = "ip daddr 192.0.2.2 udp dport 7947 meta length > 400 drop"
+    with site.broken(nft("lan", "bridge", "forward", rule, "")):
+        for name in (f"fresh{number}" for number in range(10)):
+            joined("host1", "blue", name, *(f"--label={key}={key * 60}" for key in "abcdef"))
+            found = site.trace(f"{name} db")
+            if not found["ok"]:
+                break
+        assert found["verdict"] == f"host2 does not know {name}"
+        site.look(advised(found, "look at what is between the hosts"), "host2", "meshctl ping.*", "7947")
+    flows(site, f"{name} db", 90)
+
+
 def test_a_trace_that_a_narrow_path_swallows_is_delivered_at_the_next_try(site):
     large = nft("lan", "bridge", "forward", "ip saddr 192.0.2.2 tcp sport 7947 meta length > 900 drop", "")
     with site.broken(large):
@@ -445,12 +459,12 @@ def test_a_policy_behind_a_published_port_is_listed(site, joined):
         flows(site, trace)
 
 
-@pytest.mark.xfail(reason="this fault does not break the path, so the advice is not yet followed")
 def test_a_foreign_port_that_takes_an_isolated_containers_frames_is_listed(site):
     foreign = Breakage(
         "host1: ip link add tap9 up master {bridge} type veth peer name tap8\nhost1: ip link set tap8 up\n"
-        "host1: bridge fdb replace {near_mac} dev tap9 master static sticky",
-        "host1: ip link del tap9",
+        "host1: tc qdisc add dev {near_port} clsact\n"
+        "host1: tc filter add dev {near_port} ingress u32 match u32 0 0 action mirred egress redirect dev tap8",
+        "host1: tc qdisc del dev {near_port} clsact\nhost1: ip link del tap9",
         "",
     )
     with isolated(site, "near"):
