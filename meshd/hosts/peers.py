@@ -12,7 +12,7 @@ from meshd.swim.members import PARTICIPATES, Member, State
 NAMESAKES = AlarmKind("namesakes", check="identity", conflict=True)
 ALONE = AlarmKind("alone", check="peers")
 NO_TCP = AlarmKind("no-tcp", check="TCP")
-TCP_FAILURES = 3  # consecutive failed connections that raise the alarm; a peer's restart causes fewer
+TCP_FAILURES = 3  # consecutive failed connections that raise the alarm
 TCP_RETRIES = 8  # the most peers to retry in one housekeeping round
 
 
@@ -47,15 +47,13 @@ def check_tcp(cluster: Cluster) -> None:
     """
     failures = cluster.streams.failures
     for host in [*failures]:
-        if host not in cluster.members or cluster.members[host].state not in PARTICIPATES:
+        if (member := cluster.members.get(host)) is None or member.state not in PARTICIPATES:
             del failures[host]
+        elif member.state == State.SUSPECT or member.restarting(cluster.now()):
+            failures[host] = 0  # its daemon may be down, so these failures say nothing about TCP
     for host in [*failures][:TCP_RETRIES]:
         cluster.background(cluster.streams.check, host, cluster.members[host].address)
-    names = sorted(
-        cluster.host_name(host)
-        for host, count in failures.items()
-        if count >= TCP_FAILURES and cluster.members[host].state == State.ALIVE
-    )
+    names = sorted(cluster.host_name(host) for host, count in failures.items() if count >= TCP_FAILURES)
     if not names:
         cluster.alarms.clear(NO_TCP)
         return

@@ -154,3 +154,22 @@ async def test_tcp_is_retried_only_after_a_failure_and_a_lasting_failure_is_repo
         here.streams.silent.clear()
     assert not await rounds(2)
     assert not here.streams.failures
+
+
+@pytest.mark.parametrize("away", ["restarting", "suspect"])
+async def test_connections_that_fail_while_a_peers_daemon_is_down_raise_no_alarm(nursery, away):
+    world = World(2)
+    (here, other), world.nursery = world.hosts, nursery
+    member = here.members[other.me]
+    if away == "restarting":
+        member.restart_incarnation, member.restart_until = member.incarnation, here.now() + 30
+    else:
+        member.suspicion = object()
+    here.streams.silent, here.streams.failures[other.me] = {other.me}, 1
+    for number in range(2 * TCP_FAILURES):
+        if number == TCP_FAILURES + 1:
+            member.restart_until, member.suspicion, here.streams.silent = 0.0, None, set()
+        check_tcp(here)
+        await trio.testing.wait_all_tasks_blocked()
+        assert not here.alarms.is_active(NO_TCP)
+    assert not here.streams.failures
