@@ -82,7 +82,8 @@ async def read(cluster: Cluster, networks: Sequence[Network]) -> list[Overlap]:
 class OverlapWatch:
     """Keeps the alarm up to date for the networks that this host uses.
 
-    It asks the kernel only when the networks, or the routes in this host's record, have changed.
+    It asks the kernel only when the networks, or the routes in this host's record, have changed. That record
+    only summarises the routes, so it keeps asking while the alarm is active.
     """
 
     def __init__(self, cluster: Cluster) -> None:
@@ -94,7 +95,7 @@ class OverlapWatch:
         cluster = self._cluster
         mine = cluster.hosts.get(cluster.me)
         used = in_use(cluster)
-        if mine is None or (mine.routes, used) == self._checked:
+        if mine is None or ((mine.routes, used) == self._checked and not cluster.alarms.is_active(OVERLAP)):
             return
         found = await read(cluster, used) if used else []
         self._checked = (mine.routes, used)

@@ -46,7 +46,7 @@ def publish(host, *routes):
     host.hosts[host.me] = HostFacts("host1", bytes(4), 4789, 1500, routes=routes)
 
 
-async def test_the_alarm_follows_the_hosts_routes_without_polling_the_kernel():
+async def test_the_alarm_follows_the_hosts_routes_and_polls_the_kernel_only_while_it_is_active():
     (host,) = World(1).hosts
     watch = OverlapWatch(host)
     await create_network(host, NetworkRequest("blue", subnets=("10.1.0.0/20",)))
@@ -57,12 +57,15 @@ async def test_the_alarm_follows_the_hosts_routes_without_polling_the_kernel():
     await attach(host, AttachRequest("blue", Netns(7, BOOT)))
     await watch.check()
     assert f"10.1.8.0/24 dev {DOCKERS} overlaps the subnet 10.1.0.0/20" in host.alarms[OVERLAP.code]
-    host.kernel.host_routes = []
-    await watch.check()
-    assert host.alarms.is_active(OVERLAP)
-    publish(host)
+    host.kernel.host_routes = []  # the record need not change: it only summarises a long list of routes
     await watch.check()
     assert not host.alarms.is_active(OVERLAP)
+    host.kernel.host_routes = [route("10.1.9.0/24", DOCKERS)]
+    await watch.check()
+    assert not host.alarms.is_active(OVERLAP)
+    publish(host, "10.1.9.0/24")
+    await watch.check()
+    assert host.alarms.is_active(OVERLAP)
 
 
 @pytest.mark.parametrize("driver", ["overlay", "bridge"])
