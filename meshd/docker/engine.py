@@ -153,6 +153,12 @@ class _Running(NamedTuple):
 
     endpoints: list[ContainerFacts]
     stop_signal: int = signal.SIGTERM
+    health: str = ""  # the result of Docker's health check, which a pause hides in ``endpoints``
+
+    def unpaused(self) -> "_Running":
+        """Return this container without its pause."""
+        endpoints = [msgspec.structs.replace(each, health=self.health, paused="") for each in self.endpoints]
+        return self._replace(endpoints=endpoints)
 
     def signalled(self, number: str) -> list[ContainerFacts]:
         """If this signal stops the container, return its endpoints marked STOPPING. Otherwise return []."""
@@ -189,6 +195,9 @@ async def follow(path: str) -> AsyncGenerator[list[ContainerFacts], None]:
                         yield running[event.container].signalled(event.Actor.Attributes.get("signal", ""))
                 elif event.container:
                     found = await _inspect(path, event.container, version)
+                    # No later event may follow, so a failed inspection must not leave the container paused.
+                    if event.Action == "unpause" and not found.endpoints:
+                        found = running.get(event.container, found).unpaused()
                     if found.endpoints:
                         running[event.container] = found
                     yield found.endpoints
@@ -205,9 +214,9 @@ async def _inspect(path: str, container: str, version: int) -> _Running:
         log.info("could not name the container's endpoint", container=container, error=why)
         return _Running([])
     status = found.State.Health.Status if found.State.Health else ""
-    labels, health = await _own_labels(path, found), status if status in HEALTH else ""
+    labels, checked = await _own_labels(path, found), status if status in HEALTH else ""
     paused = found.Name.removeprefix("/") if found.State.Paused else ""
-    health = Health.PAUSED if paused else health
+    health = Health.PAUSED if paused else checked
     endpoints = [
         ContainerFacts(
             each.EndpointID, *_names(found, each), version, labels, health, each.MacAddress, paused
@@ -215,7 +224,7 @@ async def _inspect(path: str, container: str, version: int) -> _Running:
         for each in (found.NetworkSettings.Networks or {}).values()
         if each.EndpointID
     ]
-    return _Running(endpoints, _signal_number(found.Config.StopSignal))
+    return _Running(endpoints, _signal_number(found.Config.StopSignal), checked)
 
 
 async def _own_labels(path: str, container: Container) -> dict[str, str] | None:

@@ -186,3 +186,17 @@ async def test_a_pause_overrides_the_health_and_names_the_container(canned, monk
     path = "/containers/c1/json"
     canned.answers[path] = canned.answers[path].replace(b'"State": {', b'"State": {"Paused": true, ')
     assert await followed() == [[], [ContainerFacts("e1", "web", health="paused", paused="web")]]
+
+
+async def test_an_unpause_counts_even_if_the_container_cannot_be_inspected(
+    autojump_clock, canned, monkeypatch
+):
+    described(canned, monkeypatch, events=[("unpause", {})])
+    path = "/containers/c1/json"
+    canned.answers[path] = canned.answers[path].replace(b'"State": {', b'"State": {"Paused": true, ')
+    seen = []
+    async for endpoints in engine.follow("engine"):
+        seen += endpoints
+        if endpoints:
+            canned.answers[path], canned.hangs = b"", path
+    assert [(each.health, each.paused) for each in seen] == [("paused", "web"), ("starting", "")]
