@@ -121,10 +121,11 @@ class Enforcer:
                 "because no rule for a name or label matches them",
             )
         if cluster.now() - self._full_at < FULL_SHOWN_S:
+            table = f"{names.table(cluster.settings.vxlan.port)}_{self.tables.name}"
             full = FULL(
                 "isolated endpoints have more flows than this host can remember, so some replies are dropped",
                 "stop the container that opens them; to count the flows by endpoint id",
-                remedy=f"nft list table bridge meshd_policy | grep -oP '\"{names.VETH}\\K\\w+' "
+                remedy=f"nft list table bridge {table} | grep -oP '\"{names.VETH}\\K\\w+' "
                 "| sort | uniq -c | sort -rn | head",
             )
         for kind, alarm in ((REFUSED, refused), (LOST, lost), (FULL, full)):

@@ -4,6 +4,7 @@ import shlex
 import sys
 
 import pytest
+from msgspec.structs import replace
 
 from meshd.errors import BadRequest, Conflict, NotFound
 from meshd.model import Rank
@@ -315,3 +316,11 @@ async def test_packets_are_counted_from_the_daemons_start_not_from_the_first_hou
     await enforcer.start()
     await enforcer.maintain()
     assert enforcer.totals()["ingress", False] == 3
+
+
+async def test_the_advice_for_too_many_flows_names_this_clusters_table(site, monkeypatch):
+    cluster = site.cluster
+    cluster.settings = replace(cluster.settings, vxlan=replace(cluster.settings.vxlan, port=4790))
+    monkeypatch.setattr(cluster.part(Enforcer), "_full_at", cluster.now())
+    await cluster.part(Enforcer).maintain()
+    assert "nft list table bridge meshd-4790_policy |" in cluster.alarms["policy-flows-full"]
