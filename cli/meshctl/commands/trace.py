@@ -12,7 +12,7 @@ from typing import Any
 import click
 
 from meshctl.client import Client
-from meshctl.errors import EXIT_FAILED, NotFound, WrongUsage
+from meshctl.errors import EXIT_FAILED, Failed, NotFound, WrongUsage
 from meshctl.namespaces import evidence
 from meshctl.namespaces.resolver import MESHD
 from meshctl.output import Invocation
@@ -83,7 +83,14 @@ def _trace(
     ends = client.get("trace", **asked)
     asked |= {"port": port or ends.get("port") or 0} | ({"udp": True} if udp else {})
     with evidence.collected(ends, asked["port"], udp=udp) as fields:
-        return ends, fields.get("reply"), client.post("trace", body=asked | fields)[1]
+        try:
+            found = client.post("trace", body=asked | fields)[1]
+        except Failed as error:
+            # An older daemon, which still runs after an upgrade, rejects this field.
+            if "ignored" not in error.what or not fields.get("reply", {}).pop("ignored", False):
+                raise
+            found = client.post("trace", body=asked | fields)[1]
+        return ends, fields.get("reply"), found
 
 
 def _trace_dns_name(

@@ -5,7 +5,7 @@ import os
 
 import pytest
 
-from meshctl.namespaces import lookup, probe
+from meshctl.namespaces import evidence, lookup, probe
 
 ENDS = {
     "source": {"id": "a1", "ip": "10.1.0.2", "mac": "02:01"},
@@ -129,3 +129,16 @@ def test_a_path_with_a_broken_name_or_family_is_not_called_fine(daemon, meshctl,
     daemon.answers |= {"GET /v1/trace": (200, ENDS), "POST /v1/trace": (200, found)}
     result = meshctl("trace", "web", "db")
     assert (result.exit_code, result.stdout.splitlines()[2]) == (0, f"partly: web reaches db, but {limit}")
+
+
+def test_a_daemon_that_does_not_know_of_ignored_connections_still_gives_its_verdict(
+    daemon, meshctl, monkeypatch
+):
+    fields = {"reply": {"answer": "answered", "ignored": True}}
+    monkeypatch.setattr(evidence, "collected", lambda *_, udp: contextlib.nullcontext(fields))
+    refusal = {"error": "reply.ignored: unknown field"}
+    daemon.answers["GET /v1/trace"] = (200, ENDS)
+    daemon.answers["POST /v1/trace"] = lambda asked: (
+        (400, refusal) if "ignored" in asked.body["reply"] else (200, WRONG)
+    )
+    assert "wrong: a row is missing" in meshctl("trace", "web", "db", "--port", "80").stdout
