@@ -10,6 +10,7 @@ from meshd.diagnose import ownrules
 from tests.lab.commands.breakages import BREAKAGES, REMEDIES, WARNINGS
 
 ONLY_SHOW = ("tc -s qdisc show dev", "ping -c 3", "df", "dig")
+NEED_A_RUNTIME = ("docker unpause", "podman unpause")  # executed in tests/real
 ADVISING = ("causes", "journey", "outside", "path")
 """The modules whose advice in words is checked, besides the table in ownrules.py."""
 NOT_FOLLOWED = ("look at what is between the hosts",)
@@ -55,7 +56,8 @@ def commands():
 
 def test_each_command_in_the_source_has_a_breakage_that_executes_it():
     assert all(BREAKAGES[name].command for name in REMEDIES)
-    built = {place: words for place, words in commands() if words and " ".join(words) not in ONLY_SHOW}
+    exempt = ("", *ONLY_SHOW, *NEED_A_RUNTIME)
+    built = {place: words for place, words in commands() if " ".join(words) not in exempt}
     assert len(built) >= len(REMEDIES) - 5
     untested = {
         place: words
