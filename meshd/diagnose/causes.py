@@ -58,6 +58,13 @@ class Traffic(NamedTuple):
     label: str
     nft: str = ""  # an nft expression that matches the packets; "" if no command can be suggested
     iptables: str = ""  # the same match, as iptables arguments
+    names: bool = False  # a chain whose policy drops these packets must also accept the container's DNS
+
+    @classmethod
+    def dns(cls) -> "Traffic":
+        """Describe DNS queries and their answers, even if NAT changes the port, as Docker's resolver does."""
+        nft = "meta l4proto udp ct original proto-dst 53"
+        return cls("DNS queries and answers", nft, "-p udp -m conntrack --ctorigdstport 53")
 
     @classmethod
     def udp(cls, port: int) -> "Traffic":
@@ -103,7 +110,7 @@ def dropped(place: Place, seen: Seen, what: str, traffic: Traffic) -> Iterator[S
     detail = f"{place} drops {what}: {seen.dropped}"
     policy = seen.dropped.startswith("policy ")
     hint = (
-        f"accept {traffic.label} in that chain"
+        f"accept {traffic.label}{' and DNS' * traffic.names} in that chain"
         if policy
         else f"delete that rule, or accept {traffic.label} before it"
     )
@@ -215,6 +222,8 @@ def _accept(rule: Rule | None, traffic: Traffic) -> str:
     # Suggest no command for firewalld's nftables table, because firewalld may lock it against other programs.
     if rule is None or not traffic.nft or rule.table == "firewalld":
         return ""
+    if traffic.names and not rule.handle:
+        return " && ".join(_accept(rule, each) for each in (traffic._replace(names=False), Traffic.dns()))
     program = rule.family if rule.family.endswith("-legacy") else ""
     if (
         rule.family in ("ip", "ip6")

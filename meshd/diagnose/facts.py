@@ -183,13 +183,14 @@ class Survey(msgspec.Struct, frozen=True):
     # In the target container only: the addresses on which a socket listens at the probed port.
     listeners: tuple[str, ...] | None = None
     # Containers only: what happened to the packets sent ("out"), the packets received ("in"), and ARP
-    # ("arp").
+    # ("arp"). For a resolver on loopback, also to the queries that it sent on ("forwarded", "answers").
     seen: dict[str, Seen] = {}
     addresses: tuple[str, ...] = ()  # the IP addresses of all interfaces
     # In the source container only: its ip_local_port_range, if no port in it is free for the probes.
     exhausted_ports: tuple[int, int] | None = None
     # In the target container only: the length of the probed port's accept queue, if it never got shorter.
     unaccepted: int = 0
+    frozen: str = ""  # in the target container only: the cgroup of the probed port's server, if it is frozen
 
 
 class Facts(msgspec.Struct, frozen=True):

@@ -19,7 +19,7 @@ from meshd.diagnose.facts import Seen, Survey
 from meshd.errors import KernelError
 from meshd.kernel.firewall import packetwatch
 from meshd.kernel.firewall.nft import Firewall
-from meshd.kernel.host import sockets
+from meshd.kernel.host import freezer, sockets
 from meshd.kernel.netlink import iproute
 from meshd.kernel.netlink.own_events import OwnEvents
 from meshd.model import text_ip
@@ -27,6 +27,7 @@ from meshd.model import text_ip
 # How long packets are watched. meshctl sends a probe every 0.1 s, but ARP is repeated only every second.
 WATCH_S = 1.1
 QUEUE_READS = 5  # how often the accept queue's length is read meanwhile
+MATCH_BYTES_MAX = 16  # the most that one nft payload expression compares
 IP_BIND_ADDRESS_NO_PORT = 24  # linux/in.h
 # Name prefix of the nftables tables that trace packets. It differs from the daemon's prefix, because an
 # endpoint can be in the host's namespace, where the daemon traces packets too.
@@ -41,6 +42,7 @@ class Inquiry(msgspec.Struct, frozen=True):
     port: int  # TCP or UDP port, or 0 for pings
     serves: bool  # the container is the target of the trace, not its source
     udp: bool = False
+    name: str = ""  # if the probes are DNS queries: the name that they ask for
 
 
 def examine(asked: Inquiry) -> Survey:
@@ -54,6 +56,8 @@ def examine(asked: Inquiry) -> Survey:
         "in": packetwatch.bare(peer, own, asked.port, answer=not asked.serves, udp=asked.udp),
         "arp": packetwatch.resolution(own) + packetwatch.resolution(peer),
     }
+    if asked.name and ip_address(asked.peer).is_loopback:
+        flows = _forwarder_flows(asked)
     protocol = socket.IPPROTO_UDP if asked.udp else socket.IPPROTO_TCP
     queue: list[int] = []
     before, echoes = survey.read_counters(), OwnEvents()
@@ -68,7 +72,7 @@ def examine(asked: Inquiry) -> Survey:
         finally:
             seen = {flow: from_sight(sight) for flow, sight in watch.end("").items()}
     packet = routing.Packet(
-        asked.peer,
+        seen.get("forwarded", Seen()).headers.get("sent", ("", asked.peer))[1],
         asked.address if device else "",
         protocol=protocol if asked.port else 0,
         port=0 if asked.serves else asked.port,
@@ -79,9 +83,23 @@ def examine(asked: Inquiry) -> Survey:
         return msgspec.structs.replace(found, seen=seen, exhausted_ports=_exhausted_ports(asked))
     listeners = tuple(map(_address, _listeners(protocol, asked.port)))
     stuck = not asked.udp and queue[0] and queue == sorted(queue)
+    frozen = freezer.holding(each.inode for each in _listeners(protocol, asked.port))
     return msgspec.structs.replace(
-        found, seen=seen, listeners=listeners, unaccepted=queue[-1] if stuck else 0
+        found, seen=seen, listeners=listeners, frozen=frozen, unaccepted=queue[-1] if stuck else 0
     )
+
+
+def _forwarder_flows(asked: Inquiry) -> dict[str, list[str]]:
+    """Match the DNS queries to a resolver on loopback, the queries that it forwards, and their answers."""
+    labels = b"".join(bytes([len(each)]) + each for each in asked.name.encode().split(b"."))[:MATCH_BYTES_MAX]
+    # The name follows the UDP and DNS headers. Matching it leaves out the container's other queries.
+    name = f"@th,160,{8 * len(labels)} 0x{labels.hex()}"
+    remote = ("ip {} != 127.0.0.0/8", "ip6 {} != ::1")
+    return {
+        "out": [f"{'ip6' if ':' in asked.peer else 'ip'} daddr {asked.peer} meta l4proto udp {name}"],
+        "forwarded": [f"{each.format('daddr')} udp dport {asked.port} {name}" for each in remote],
+        "answers": [f"{each.format('saddr')} udp sport {asked.port} {name}" for each in remote],
+    }
 
 
 def from_sight(sight: packetwatch.FlowTrace) -> Seen:

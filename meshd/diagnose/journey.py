@@ -210,9 +210,10 @@ class Journey:
         route, device = inside.routes.get("out"), inside.devices.get("interface")
         out, resolution = inside.seen.get("out", Seen()), Traffic.resolution(self.sender.ip)
         yield from causes.no_route(place, route, path.gateway, device.name if device else "")
-        yield from causes.dropped(place, out, f"its own packets to {self.receiver.name}", self.traffic)
+        traffic = self.traffic._replace(names=self.direction == "out")
+        yield from causes.dropped(place, out, f"its own packets to {self.receiver.name}", traffic)
         if "sent" in out.stages and "leaves" not in out.stages:
-            yield from causes.legacy(place, inside, what, self.traffic, *NOT_OUTPUT)
+            yield from causes.legacy(place, inside, what, traffic, *NOT_OUTPUT)
             yield from causes.conntrack(place, inside)
         if "port_in" in self.left.stages and self.left.to_mac == self._next_hop_mac():
             return
@@ -335,7 +336,7 @@ class Journey:
         if inside is None:
             return
         seen = inside.seen.get("in", Seen())
-        traffic = self.traffic
+        traffic = self.traffic._replace(names=self.direction == "back")
         yield from causes.dropped(place, seen, what, traffic)
         # If the source container is on another host, this host probed the target in its place. The replies to
         # those probes are visible only inside the target container.

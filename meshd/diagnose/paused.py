@@ -1,9 +1,11 @@
 """Corrects a trace's verdict if a container on the path is paused.
 
 The kernel answers pings and completes TCP handshakes for a paused container, so the probes alone find no
-fault, or only a full accept queue. Docker reports a pause, and all hosts see it in the endpoint's record.
+fault, or only a full accept queue. Docker reports a pause, and all hosts see it in the endpoint's record. For
+other runtimes, the evidence is the cgroup freezer, which meshctl reads when it inspects a container.
 """
 
+import re
 from contextlib import suppress
 
 import msgspec
@@ -11,9 +13,9 @@ import trio
 
 from meshd import shell
 from meshd.config import DockerSettings
-from meshd.diagnose import services, trace
+from meshd.diagnose import published, services, trace
 from meshd.diagnose.causes import Place
-from meshd.diagnose.facts import End, Step, Verdict
+from meshd.diagnose.facts import End, Step, Survey, Verdict
 from meshd.diagnose.trace import TraceRequest
 from meshd.errors import MeshdError
 from meshd.hosts import queries
@@ -24,7 +26,8 @@ from meshd.state.readiness import Health
 QUERY = "docker-unpause"  # asks an endpoint's host for the command that unpauses the endpoint's container
 ANSWERED_WITHIN_S = 2.0
 # The failed steps that a pause explains. Any other failed step is a second fault, with evidence of its own.
-SYMPTOMS = ("container", "answer", "reply", "backends")
+SYMPTOMS = ("container", "answer", "reply", "backends", "application", "published")
+CONTAINER_ID = re.compile(r"(?P<podman>libpod-)?(?P<id>[0-9a-f]{12})[0-9a-f]{52}")  # in a cgroup's path
 
 
 def unpause(settings: DockerSettings, container: str) -> str:
@@ -38,23 +41,31 @@ async def review(cluster: Cluster, request: TraceRequest, verdict: Verdict) -> V
     ends = await services.ends(cluster, request.source, request.target)
     steps = verdict.steps
     if ends.source.id != ends.target.id and (source := await _reported(cluster, ends.source)):
-        steps = [*steps, msgspec.structs.replace(source, state="warn")]
-    target = await _reported(cluster, _server(cluster, ends.source, ends.target))
+        steps = [*steps, _as_warning(source)]
+    frozen = _frozen(cluster, ends.target, request.inside.get(ends.target.id, Survey()).frozen)
+    target = await _reported(cluster, _server(cluster, ends.source, ends.target, request.port)) or frozen
     if target is None:
         return msgspec.structs.replace(verdict, steps=steps)
     failed = next((step for step in steps if step.state == "wrong"), None)
-    if failed is not None and failed.step not in SYMPTOMS:
-        return msgspec.structs.replace(verdict, steps=[*steps, msgspec.structs.replace(target, state="warn")])
+    steps = [step for step in steps if step.step != "application" or step.state != "warn"]
+    # A running container that shares the paused container's network namespace may serve the port.
+    served = verdict.ok and request.port and request.reply is not None and not request.reply.ignored
+    if (served and not request.udp) or (failed is not None and failed.step not in SYMPTOMS):
+        return msgspec.structs.replace(verdict, steps=[*steps, _as_warning(target)])
     steps = [step for step in steps if step.state != "wrong" and step.step != "reply"]
     return Verdict(False, target.detail, target.remedy, [*steps, target])
 
 
-def _server(cluster: Cluster, source: End, target: End) -> End:
+def _as_warning(step: Step) -> Step:
+    return msgspec.structs.replace(step, step="application", state="warn")
+
+
+def _server(cluster: Cluster, source: End, target: End, port: int) -> End:
     """Return the endpoint behind ``target``: for a service without active backends, a paused backend."""
     if target.id:
         return target
     table = cluster.part(ServiceTable)
-    behind = []
+    behind = published.endpoints_at(cluster, source, target.ip, port)
     for id_, service in table.on(cluster.endpoints[bytes.fromhex(source.id)].network).items():
         if service.name == target.name and not any(each.active for each in table.backends(id_)):
             behind = [each.id for each in table.backends(id_)]
@@ -75,3 +86,17 @@ async def _reported(cluster: Cluster, end: End) -> Step | None:
     return Place(end.host_name).fault_line(
         "paused", f"{end.name} is paused, so its programs do not run", command
     )
+
+
+def _frozen(cluster: Cluster, end: End, cgroup: str) -> Step | None:
+    """Return a failed step if the server in ``end``'s network namespace is in the frozen ``cgroup``."""
+    if not cgroup:
+        return None
+    place = Place(end.host_name)
+    detail = f"the container that serves this port of {end.name} is paused: its cgroup {cgroup} is frozen"
+    found, attachment = CONTAINER_ID.search(cgroup), cluster.attachments.get(bytes.fromhex(end.id))
+    if found and found["podman"]:
+        return place.fault("paused", detail, "podman", "unpause", found["id"])
+    if found and attachment is not None and attachment.owner.startswith("docker/"):
+        return place.fault_line("paused", detail, unpause(cluster.settings.docker, found["id"]))
+    return place.fault("paused", detail, hint="resume it with the program that paused it")

@@ -128,6 +128,13 @@ def _member_at(cluster: Cluster, address: str, source: End) -> tuple[HostId, str
     return (found[0], client) if client and (":" in client) == (":" in address) else None
 
 
+def endpoints_at(cluster: Cluster, source: End, address: str, port: int) -> list[EndpointId]:
+    """Return the endpoints to which a host forwards ``source``'s connections to its address and TCP port."""
+    member = _member_at(cluster, address, source) if address and port else None
+    publisher = _publisher(cluster, member[0], address, port)[0] if member is not None else None
+    return publisher.endpoints if publisher is not None else []
+
+
 def _publisher(
     cluster: Cluster, host: HostId, address: str, port: int
 ) -> tuple[_Publisher | None, list[str]]:

@@ -3,7 +3,7 @@
 import msgspec
 
 from meshd.bridges import keeper
-from meshd.diagnose import doctor, lookup, paused, policy, trace
+from meshd.diagnose import doctor, forwarder, lookup, paused, policy, trace
 from meshd.diagnose.facts import Verdict
 from meshd.hosts import paths
 from meshd.http.route import SWITCH, Call, Query, Route
@@ -62,7 +62,8 @@ async def _resolve_trace_ends(call: Call) -> trace.Ends:
 async def _trace(call: Call, body: trace.TraceRequest) -> Verdict:
     """Diagnose the path from an endpoint to another endpoint, a service or an address."""
     if body.lookup is not None:
-        return await lookup.diagnose(call.cluster, body, body.lookup)
+        diagnose = forwarder.diagnose if forwarder.is_local(body.target) else lookup.diagnose
+        return await diagnose(call.cluster, body, body.lookup)
     return await paused.review(call.cluster, body, await policy.diagnose(call.cluster, body))
 
 

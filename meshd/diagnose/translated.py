@@ -22,15 +22,16 @@ class _Translated(Journey):
         path, host, what, traffic, seen = self.path, self.near, self.what, self.traffic, self.left
         place, inside = Place.of(self.sender), path.inside.get(self.sender.id, Survey())
         out, device = inside.seen.get("out", Seen()), inside.devices.get("interface")
+        own = traffic._replace(names=not path.udp)  # for the container's own firewall
         answers = f"the answers from {self.receiver.name} to {self.sender.name}"
         yield from causes.no_route(
             place, inside.routes.get("out"), path.gateway, device.name if device else ""
         )
-        yield from causes.dropped(place, out, f"its own packets to {self.receiver.name}", traffic)
+        yield from causes.dropped(place, out, f"its own packets to {self.receiver.name}", own)
         if not seen.stages:
             yield from causes.changed(place, out, what, traffic)
             yield from causes.rewritten(place, out, what)
-            yield from causes.legacy(place, inside, what, traffic, *NOT_OUTPUT)
+            yield from causes.legacy(place, inside, what, own, *NOT_OUTPUT)
             yield from causes.misrouted(place, inside.routes.get("out"))
             yield from causes.traffic_control(place, [device], what)
         yield from causes.changed(host, seen, what, traffic, "notrack")
@@ -42,11 +43,11 @@ class _Translated(Journey):
             yield from causes.conntrack(host, self.here)
         back, came = path.seen(self.sender, "back_bare"), inside.seen.get("in", Seen())
         yield from causes.dropped(host, back, answers, traffic)
-        yield from causes.dropped(place, came, answers, traffic)
+        yield from causes.dropped(place, came, answers, own)
         if back.stages and "leaves" not in back.stages:
             yield from causes.legacy(host, self.here, answers, traffic, "INPUT")
         if came.stages and "taken" not in came.stages:
-            yield from causes.legacy(place, inside, answers, traffic, *NOT_INPUT)
+            yield from causes.legacy(place, inside, answers, own, *NOT_INPUT)
         if seen.stages and not came.stages:
             yield from self._to_container(self.sender, self.here.routes.get(f"to {self.sender.id}"))
         if "taken" in seen.stages:

@@ -12,6 +12,7 @@ import sys
 from collections.abc import Iterator, Mapping
 from contextlib import AbstractContextManager, ExitStack, closing, contextmanager, nullcontext, suppress
 from functools import partial
+from ipaddress import ip_address
 from typing import Any
 
 from meshcni import plugin
@@ -100,10 +101,11 @@ def name_looked_up(source: Mapping[str, str], name: str, short_name: str) -> Ite
         asked = {"name": name, "answer": answers[server].result, "direct": direct.result}
         fields: dict[str, Any] = {"from": source["id"], "to": server, "lookup": asked}
         with probe.repeated(within, partial(lookup.ask, server, name, kind, wait_s=0)):
-            if (":" in server) == (":" in source["ip"]) and asked["answer"] != "unknown":
+            fails = (":" in server) == (":" in source["ip"]) and asked["answer"] != "unknown"
+            if fails or ip_address(server).is_loopback:  # the survey finds a local forwarder's upstream
                 resolver = {"id": "", "ip": server}
                 fields["inside"] = _survey(
-                    {source["id"]: within}, source, resolver, lookup.DNS_PORT, udp=True
+                    {source["id"]: within}, source, resolver, lookup.DNS_PORT, udp=True, dns_name=name
                 )
             yield fields
 
@@ -150,6 +152,7 @@ def _survey(
     port: int,
     *,
     udp: bool,
+    dns_name: str = "",
 ) -> dict[str, Any]:
     """Inspect the source's and the target's containers, and return the results by endpoint id.
 
@@ -165,6 +168,7 @@ def _survey(
                 "port": port,
                 "serves": end is target,
                 "udp": udp,
+                "name": dns_name,
             }
             command = [sys.executable, "-P", "-m", SURVEY_MODULE, json.dumps(inquiry)]
             start = partial(

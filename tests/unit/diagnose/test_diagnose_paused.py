@@ -3,7 +3,7 @@
 import pytest
 
 from meshd.diagnose import paused
-from meshd.diagnose.facts import Reply, Step, Verdict
+from meshd.diagnose.facts import Reply, Step, Survey, Verdict
 from meshd.diagnose.trace import TraceRequest
 from meshd.docker.containernames import ContainerNames
 from meshd.docker.engine import ContainerFacts
@@ -13,6 +13,7 @@ from tests.support.attaching import ask, made
 from tests.support.world import World, attach
 
 FINE = Verdict(True, "fine", "", [])
+ID = "0123456789ab" + "f" * 52
 
 
 def failing(step):
@@ -45,10 +46,11 @@ def web(host):
         (("app", "web"), None, FINE, "wrong"),
         (("app", "web"), Reply("silent"), failing("container"), "wrong"),
         (("app", "web"), Reply("silent"), failing("firewall"), "warn"),
-        (("app", "web"), Reply("answered"), FINE, "wrong"),
+        (("app", "web"), Reply("answered", ignored=True), FINE, "wrong"),
+        (("app", "web"), Reply("answered"), FINE, "warn"),
         (("web", "app"), None, FINE, "warn"),
     ],
-    ids=["no probes", "full backlog", "second fault", "handshake only", "paused source"],
+    ids=["no probes", "full backlog", "second fault", "handshake only", "sidecar answers", "paused source"],
 )
 async def test_a_pause_is_the_verdict_unless_the_evidence_points_elsewhere(hosts, ends, reply, before, state):
     one, two = hosts
@@ -68,3 +70,19 @@ async def test_a_paused_container_takes_no_new_connections(hosts):
     assert readiness.overall(web(one)[1]) == ("unhealthy", "its container is paused")
     await pause(two, undo=True)
     assert readiness.overall(web(one)[1]) == readiness.READY
+
+
+@pytest.mark.parametrize(
+    ("cgroup", "remedy"),
+    [
+        (f"/machine.slice/libpod-{ID}.scope/container", ": podman unpause 0123456789ab"),
+        (f"/system.slice/docker-{ID}.scope", ": docker unpause 0123456789ab"),
+        ("/lxc.payload.web", "resume it with the program that paused it"),
+    ],
+)
+async def test_a_frozen_cgroup_names_the_runtime(hosts, cgroup, remedy):
+    two = hosts[1]
+    request = TraceRequest("app", "web", 80, inside={web(two)[0].hex(): Survey(frozen=cgroup)})
+    found = await paused.review(two, request, FINE)
+    assert not found.ok
+    assert found.remedy.endswith(remedy)

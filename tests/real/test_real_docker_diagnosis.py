@@ -1,0 +1,274 @@
+"""`meshctl trace`, `status` and `doctor` with real Docker containers, healthy and broken.
+
+The client `app` runs on host1 and the server `web` on host2. Every remedy is executed.
+"""
+
+import json
+import re
+from contextlib import ExitStack, contextmanager
+from typing import NamedTuple
+
+import pytest
+from realdocker import DOCKER, IMAGE, Engine
+
+from meshctl.lab.host import SETTLE_S, wait_for
+from tests.lab.dnssite import CLOSED, FIRST, site_on, use_resolv_conf
+
+pytestmark = pytest.mark.long
+
+HTTPD = f"{IMAGE} sh -c 'echo page >/tmp/index.html; exec httpd -f -p 8000 -h /tmp'"
+APP = f"host1: docker run -d --name app --network blue {{}} {IMAGE}"
+WEB = f"host2: docker run -d --name web --network blue {{}} {HTTPD}"
+BOTH = (APP.format(""), WEB.format(""))
+IDLE_WEB = (BOTH[0], f"host2: docker run -d --name web --network blue {IMAGE}")
+SIDECAR = f"host2: docker run -d --name side --network container:web {HTTPD}"
+ON_BRIDGE = f"host2: docker run -d --name plain -p 8081:8000 {HTTPD}"
+# Docker gives the default route to the network whose name sorts first.
+SECOND_NETWORK = ("host1: docker network create aaa", "host1: docker network connect aaa app")
+RESOLV_CONF = "host1: docker exec app sh -c 'echo nameserver {} >/etc/resolv.conf'"
+MOUNTS = " ".join(f"-v {each}:{each}:ro" for each in ("/usr", "/lib", "/lib64", "/etc/passwd", "/etc/group"))
+DNSMASQ = (
+    f"host1: docker run -d --name cache --network container:app {MOUNTS} {IMAGE} /usr/sbin/dnsmasq "
+    "--no-daemon --no-resolv --bind-interfaces --listen-address=127.0.0.1 --server={}"
+)
+RECREATE = ("host1: docker rm -f app", APP.format("{printed}"))
+SHOW_CGROUPS = """
+at=/sys/fs/cgroup
+if grep -q :freezer: /proc/self/cgroup
+then mount -t tmpfs cgroups $at && mkdir $at/freezer && mount -t cgroup -o freezer cgroup $at/freezer
+else mount -t cgroup2 cgroup $at
+fi
+"""
+FULL_NAME = "web.blue.mesh.internal"
+
+
+class Case(NamedTuple):
+    """A setup, and what trace says about it. Each line of a script is "HOST OR CONTAINER: COMMAND"."""
+
+    script: tuple[str, ...]
+    says: str = ""  # a pattern for the verdict or the warning
+    # Advice in words: a pattern for it, and a script that follows it. {printed} is the pattern's group.
+    advice: str = ""
+    follow: tuple[str, ...] = ()
+    to: str = "web"
+    port: int = 8000
+    on: str = "host1"  # the host that runs trace
+    undo: tuple[str, ...] = ()
+
+
+def internal(*script):
+    return tuple(line.replace("blue", "den") for line in script)
+
+
+HEALTHY = {
+    "plain": Case(BOTH),
+    "default route through Docker's bridge": Case((*BOTH, *SECOND_NETWORK)),
+    "--dns with the default route through Docker's bridge": Case(
+        (APP.format("--dns 169.254.53.53"), BOTH[1], *SECOND_NETWORK)
+    ),
+    "server also on Docker's bridge": Case((*BOTH, "host2: docker network connect bridge web"), on="host2"),
+    "internal network": Case(internal(APP.format("--dns 169.254.53.53"), BOTH[1])),
+    "sidecar serves the port": Case((*IDLE_WEB, SIDECAR)),
+    "image without tools": Case((*BOTH, "host2: docker exec web busybox rm -r /bin")),
+    "port published by Docker": Case((BOTH[0], ON_BRIDGE), to="192.0.2.2", port=8081),
+    "outside address through Docker's bridge": Case(
+        (BOTH[0], *SECOND_NETWORK, ON_BRIDGE), to="192.0.2.2", port=8081
+    ),
+    "dnsmasq": Case((*BOTH, DNSMASQ.format(FIRST), RESOLV_CONF.format("127.0.0.1")), to=FULL_NAME),
+    "unrelated rule in DOCKER-USER": Case(
+        (*BOTH, "host2: iptables -I DOCKER-USER -p tcp --dport 25 -j DROP")
+    ),
+}
+
+PAUSE = "host2: docker pause web"
+BROKEN = {
+    "paused": Case((*BOTH, PAUSE), "^web is paused"),
+    "paused, seen from its host": Case((*BOTH, PAUSE), "^web is paused", on="host2"),
+    "paused backend": Case(
+        (BOTH[0], WEB.format("--label 'meshd.service=shop 80:8000'"), PAUSE), "^web is paused", to="shop", port=80
+    ),
+    "--dns without a server": Case(
+        (APP.format(f"--dns {CLOSED}"), BOTH[1]), f"127.0.0.11 forwards the query to {CLOSED}, and no answer",
+        r"recreate the container with (--dns \S+)", RECREATE,
+    ),
+    "--dns without a server, through Docker's bridge": Case(
+        (APP.format(f"--dns {CLOSED}"), BOTH[1], *SECOND_NETWORK), f"forwards the query to {CLOSED}",
+        r"recreate the container with (--dns \S+)", (*RECREATE, SECOND_NETWORK[1]),
+    ),
+    "internal network without --dns": Case(
+        internal(*BOTH), "no forwarded query was seen", r"recreate the container with (--dns \S+)", internal(*RECREATE)
+    ),
+    "dnsmasq with a dead upstream": Case(
+        (*BOTH, DNSMASQ.format(CLOSED), RESOLV_CONF.format("127.0.0.1")), f"127.0.0.1 forwards the query to {CLOSED}",
+        r"put `nameserver (\S+)` first", (RESOLV_CONF.format("{printed}"),), to=FULL_NAME,
+    ),
+    "the host's stub resolver in resolv.conf": Case(
+        (*BOTH, RESOLV_CONF.format("127.0.0.53")), "nothing listens at its resolver 127.0.0.53",
+        r"put `nameserver (\S+)` first", (RESOLV_CONF.format("{printed}"),), to=FULL_NAME,
+    ),
+    "NAT rules flushed": Case(
+        (*BOTH, "app: iptables -t nat -F"), "has flushed the NAT rules",
+        "restart the container", ("host1: docker restart -t 0 app",),
+    ),
+    "output policy": Case((*BOTH, "app: iptables -P OUTPUT DROP"), "app drops its own packets"),
+    "output policy, to a service": Case(
+        (BOTH[0], WEB.format("--label 'meshd.service=mall 80:8000'"), "app: iptables -P OUTPUT DROP"),
+        "app drops its own packets", to="mall", port=80,
+    ),
+    "input policy": Case((*BOTH, "app: iptables -P INPUT DROP"), "app drops packets from web"),
+    "forwarded queries dropped": Case(
+        (*BOTH, "app: iptables -A OUTPUT -o eth0 -p udp -j DROP"), f"app drops the queries .* to {FIRST}"
+    ),
+    "loopback dropped": Case(
+        (*BOTH, "app: iptables -A INPUT -i lo -j DROP"), "app drops its queries to Docker's resolver"
+    ),
+    "host drops queries": Case(
+        (*BOTH, "host1: iptables -t raw -A PREROUTING -p udp --dport 53 -j DROP"), "host1 drops",
+        undo=("host1: iptables -t raw -F PREROUTING",),
+    ),
+    "paused, with a published port": Case(
+        (BOTH[0], WEB.format("-p 8080:8000"), PAUSE), "^web is paused", to="192.0.2.2", port=8080
+    ),
+    "paused sidecar": Case(
+        (*IDLE_WEB, SIDECAR, "host2: docker pause side"), "serves this port of web is paused", on="host2"
+    ),
+    "DOCKER-USER": Case(
+        (*BOTH, "host2: iptables -I DOCKER-USER -p tcp --dport 8000 -j DROP"), "host2 drops .* DOCKER-USER"
+    ),
+    "DOCKER-USER before a port published by Docker": Case(
+        (BOTH[0], ON_BRIDGE, "host2: iptables -I DOCKER-USER -i eth0 -j DROP"), "host2 drops .* DOCKER-USER",
+        to="192.0.2.2", port=8081,
+    ),
+}  # fmt: skip
+
+
+class Site:
+    """Two hosts with Docker engines."""
+
+    def __init__(self, engines):
+        self.engines = {engine.host.name: engine for engine in engines}
+
+    def shell(self, where, line):
+        """Run a line as root on a host, or in the network namespace of the container app or web."""
+        engine = self.engines[{"app": "host1", "web": "host2"}.get(where, where)]
+        enter = ()
+        if where not in self.engines:
+            enter = ("nsenter", "--net", "--target", engine.well("inspect", "-f", "{{.State.Pid}}", where))
+        done = engine.host.run(*enter, "sh", "-ec", line)
+        assert not done.returncode, f"{line}: {done.stderr}"
+
+    def run(self, script):
+        for where, line in (each.split(": ", 1) for each in script):
+            if line.startswith("docker "):
+                line = f"{DOCKER} --host unix://{self.engines[where].socket}{line.removeprefix('docker')}"
+            self.shell(where, line)
+
+    @contextmanager
+    def set_up(self, case):
+        try:
+            self.run(case.script)
+            self.wait_known()
+            yield
+        finally:
+            self.run(case.undo)
+            for engine in self.engines.values():
+                engine.docker("rm", "-f", *engine.well("ps", "-aq").split())
+                engine.docker("network", "rm", "aaa")
+                engine.host.run("iptables", "-F", "DOCKER-USER")
+
+    def wait_known(self):
+        """Wait until both hosts know the same endpoints, with what Docker says about them."""
+
+        def known():
+            one, two = (engine.host.get("endpoints") for engine in self.engines.values())
+            seen = [
+                sorted((each["id"], each["name"], each["readiness"]) for each in some) for some in (one, two)
+            ]
+            return seen[0] == seen[1] and not any(each["labels_pending"] for each in one)
+
+        wait_for("the endpoints are known", SETTLE_S, known)
+
+    def trace(self, case):
+        """Return the failed step or the warnings, and the verdict."""
+        host = self.engines[case.on].host
+        done = host.meshctl("-o", "json", "trace", "app", case.to, "--port", str(case.port))
+        assert not done.stderr
+        found = json.loads(done.stdout)
+        steps = [[step for step in found["steps"] if step["state"] == state] for state in ("wrong", "warn")]
+        return steps[0][:1] or steps[1], found
+
+    def flows(self, case):
+        """Return whether app gets the page, using its own resolver."""
+        wget = ("busybox", "timeout", "3", "wget", "-qO-", f"http://{case.to}:{case.port}")
+        return self.engines["host1"].docker("exec", "app", *wget).stdout == "page\n"
+
+
+@pytest.fixture(scope="module")
+def site(lab, tmp_path_factory):
+    folder = tmp_path_factory.mktemp("docker")
+    lab.hosts[0].json("network", "create", "blue")
+    lab.hosts[0].json("network", "create", "den", "--internal")
+    with ExitStack() as stack:
+        stack.enter_context(site_on(lab))
+        engines = [Engine(host, folder / host.name) for host in lab.hosts]
+        for engine in engines:
+            host, resolvers = engine.host, engine.dir / "resolv.conf"
+            stack.callback(engine.down)
+            engine.up()
+            resolvers.write_text(f"nameserver {FIRST}\n")
+            assert not engine.inside("mount", "--bind", str(resolvers), "/etc/resolv.conf")  # only for Docker
+            host.wait_network("den")
+            host.stop()
+            host.configure(docker={"socket": str(engine.socket)})
+            host.start()
+            use_resolv_conf(host, resolvers.read_text(), until=FIRST)
+            stack.enter_context(engine.names_are_read())
+            # The lab gives its hosts no cgroup file system, where trace finds out what is frozen.
+            assert not host.run("sh", "-ec", SHOW_CGROUPS).returncode
+            engine.join("blue")
+            engine.join("den")
+        yield Site(engines)
+
+
+@pytest.mark.parametrize("name", HEALTHY)
+def test_a_healthy_setup_gets_no_warning(site, name):
+    case = HEALTHY[name]
+    with site.set_up(case):
+        wait_for("traffic flows", SETTLE_S, lambda: site.flows(case))
+        faults, found = site.trace(case)
+        assert (faults, found["ok"]) == ([], True)
+        for engine in site.engines.values():
+            assert "all is well" in engine.host.meshctl("status").stdout
+        doctor = site.engines["host1"].host.meshctl("doctor", "--all")
+        assert "no problems found" in doctor.stdout
+
+
+@pytest.mark.parametrize("name", BROKEN)
+def test_the_cause_is_named_and_its_remedy_works(site, name):
+    case = BROKEN[name]
+    with site.set_up(case):
+        assert not site.flows(case)
+        (fault,), _ = site.trace(case)
+        assert re.search(case.says, fault["detail"]), fault
+        if case.advice:
+            advice = re.search(case.advice, fault["remedy"])
+            assert advice, fault
+            site.run(line.replace("{printed}", "".join(advice.groups())) for line in case.follow)
+        else:
+            assert fault["command"], fault
+            assert fault["remedy"].endswith(fault["command"])
+            site.shell(fault["inside"] or fault["host"], fault["command"])
+        wait_for("traffic flows", SETTLE_S, lambda: site.flows(case))
+        wait_for("trace finds nothing wrong", 3 * SETTLE_S, lambda: not site.trace(case)[0])
+
+
+@pytest.mark.parametrize(
+    "script", [("host2: docker stop -t 0 web",), ("host2: docker kill web",)], ids=["stopped", "killed"]
+)
+def test_a_container_that_does_not_run_is_no_endpoint(site, script):
+    case, host = Case((*BOTH, *script)), site.engines["host1"].host
+    with site.set_up(case):
+        done = host.meshctl("trace", "app", "web", "--port", "8000")
+        assert "no endpoint 'web'" in done.stderr
+        site.run(["host2: docker start web"])
+        wait_for("traffic flows", SETTLE_S, lambda: site.flows(case))
