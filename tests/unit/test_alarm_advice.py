@@ -3,6 +3,8 @@
 import ast
 from pathlib import Path
 
+import pytest
+
 ROOT = Path(__file__).parents[2]
 
 WITHOUT_ADVICE = {"relearnt", "reinstated"}
@@ -14,7 +16,7 @@ def arguments(folder, function):
     for file in (ROOT / folder).rglob("*.py"):
         if f"{function}(" in (text := file.read_text()):
             for call in ast.walk(ast.parse(text)):
-                if isinstance(call, ast.Call) and ast.unparse(call.func) == function:
+                if isinstance(call, ast.Call) and ast.unparse(call.func).rpartition(".")[2] == function:
                     yield from call.args
 
 
@@ -23,8 +25,9 @@ def code(argument):
     return (argument.values[0] if isinstance(argument, ast.JoinedStr) else argument).value.strip()
 
 
+@pytest.mark.slow
 def test_each_alarm_has_a_test_that_follows_its_advice():
     declared = {*map(code, arguments("meshd", "AlarmKind"))}
-    followed = {*map(code, arguments("tests", "pytest.mark.remedy"))}
+    followed = {*map(code, arguments("tests", "remedy"))}
     assert not followed & WITHOUT_ADVICE
     assert declared == followed | WITHOUT_ADVICE
