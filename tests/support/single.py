@@ -20,7 +20,7 @@ from meshd.state.store import Store
 from meshd.storage.journal import Journal
 from meshd.wire.keys import Keyring, RingKey
 from tests.support.cluster import build_cluster
-from tests.support.kernel import FakeReconciler
+from tests.support.kernel import FakeKernel, FakeReconciler
 
 ME, PEER, OTHER = b"m" * 16, b"p" * 16, b"o" * 16
 FACTS = HostFacts("h", Address("192.0.2.1", 1).packed, 4789, 1500)
@@ -34,7 +34,7 @@ async def cluster(tmp_path, nursery, autojump_clock):
     made = build_cluster(
         me=ME, facts=MemberFacts("h", Address("192.0.2.1", 1).packed, 7947, b"s" * 16), key=b"s" * 32,
         secret=b"secret", keyring=Keyring((RingKey(1, b"k" * 32),)), boot_id="b", mark="m", store=store, disk=disk,
-        kernel=None, reconciler=FakeReconciler, now=trio.current_time, entropy=os.urandom,
+        kernel=FakeKernel(set()), reconciler=FakeReconciler, now=trio.current_time, entropy=os.urandom,
     )  # fmt: skip
     made.hooks.add(Hooks(parts=[RingFile(str(tmp_path), made.node.sealer.keyring)]))
     made.journal = journal

@@ -7,7 +7,7 @@ import pytest
 from meshd.config import parse
 from meshd.hosts.ownaddress import HOST_ROUTES_MAX, host_facts
 from meshd.kernel.host import offload
-from meshd.kernel.host.underlay import Underlay
+from meshd.kernel.host.underlay import HostRoute, Underlay
 from meshd.model import HostFacts
 from meshd.networks.networks import create_network
 from meshd.state.networks.pools import ula48
@@ -22,7 +22,9 @@ async def test_no_default_subnet_is_laid_over_any_route_of_a_host_that_has_hundr
     pods = [f"10.{net}.{number}.0/24" for net in (160, 244) for number in range(250)]
     found = host_facts(host, Underlay("192.0.2.1", "eth0", 1500, (*fabric, *pods)))
     assert len(found.routes) == HOST_ROUTES_MAX
-    host.hosts[host.me], routes = found, [*map(ipaddress.ip_network, pods)]
+    routes, published = ([*map(ipaddress.ip_network, each)] for each in (pods, found.routes))
+    assert all(any(map(route.subnet_of, published)) for route in routes)
+    host.kernel.host_routes = [HostRoute(ipaddress.ip_network(each), "eth0") for each in (*fabric, *pods)]
     for driver in ("overlay", "bridge"):
         for number in range(100):
             item = await create_network(host, NetworkRequest(f"{driver}{number}", driver))
