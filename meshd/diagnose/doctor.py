@@ -13,7 +13,7 @@ import msgspec
 import trio
 
 from meshd import __version__, shell
-from meshd.diagnose import hostsurvey, kubernetes
+from meshd.diagnose import hostsurvey, kubernetes, paused
 from meshd.errors import KernelError, MeshdError
 from meshd.hosts import queries
 from meshd.hosts.health import problems
@@ -199,6 +199,7 @@ async def examine(cluster: Cluster) -> list[Finding]:
     if unnoticed := await _unnoticed(cluster):
         found = [unnoticed if each.check == unnoticed.check else each for each in found]
     found += await hostsurvey.findings(cluster)
+    found += await paused.findings(cluster)
     found += [*await ask_others(cluster), *watched(cluster)]
     found += [
         Finding(check.name, OK if check.passed else WARN, check.detail, check.remedy)

@@ -43,11 +43,12 @@ class Inquiry(msgspec.Struct, frozen=True):
     serves: bool  # the container is the target of the trace, not its source
     udp: bool = False
     name: str = ""  # if the probes are DNS queries: the name that they ask for
+    sender: str = ""  # the probes' source address; by default, ``address``
 
 
 def examine(asked: Inquiry) -> Survey:
     """Trace the probes briefly, then read this namespace's devices and routes. Raises KernelError."""
-    own, peer = ip_address(asked.address).packed, ip_address(asked.peer).packed
+    own, peer = ip_address(asked.sender or asked.address).packed, ip_address(asked.peer).packed
     with iproute.connect() as ip:
         indexes = [each["index"] for each in ip.get_addr(address=asked.address)]
     device = routing.name_of(indexes[0]) if indexes else ""
@@ -73,7 +74,7 @@ def examine(asked: Inquiry) -> Survey:
             seen = {flow: from_sight(sight) for flow, sight in watch.end("").items()}
     packet = routing.Packet(
         seen.get("forwarded", Seen()).headers.get("sent", ("", asked.peer))[1],
-        asked.address if device else "",
+        asked.sender or (asked.address if device else ""),
         protocol=protocol if asked.port else 0,
         port=0 if asked.serves else asked.port,
         mark=seen.get("out", Seen()).marks.get("leaves", 0),

@@ -20,6 +20,7 @@ from meshd.diagnose.trace import TraceRequest
 from meshd.errors import MeshdError
 from meshd.hosts import queries
 from meshd.runtime.cluster import Cluster
+from meshd.runtime.hooks import WARN, Finding
 from meshd.services.table import ServiceTable
 from meshd.state.readiness import Health
 
@@ -54,6 +55,17 @@ async def review(cluster: Cluster, request: TraceRequest, verdict: Verdict) -> V
         return msgspec.structs.replace(verdict, steps=[*steps, _as_warning(target)])
     steps = [step for step in steps if step.state != "wrong" and step.step != "reply"]
     return Verdict(False, target.detail, target.remedy, [*steps, target])
+
+
+async def findings(cluster: Cluster) -> list[Finding]:
+    """List this host's paused containers for `meshctl doctor`, once each even if on several networks."""
+    steps = [
+        await _reported(cluster, trace.end_of(cluster, id_))
+        for id_ in [*cluster.endpoints.of(cluster.me)]
+        if id_ in cluster.endpoints and cluster.endpoints[id_].health == Health.PAUSED
+    ]
+    by_command = {step.command: step for step in steps if step is not None}
+    return [Finding("paused", WARN, step.detail, step.command) for step in by_command.values()]
 
 
 def _as_warning(step: Step) -> Step:

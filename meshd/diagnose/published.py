@@ -41,7 +41,8 @@ async def diagnose(cluster: Cluster, request: TraceRequest) -> Verdict:
     """Diagnose the path to an endpoint or an address. Raises NotFound, Conflict."""
     ends = await trace.ends(cluster, request.source, request.target)
     verdict = await trace.trace(cluster, request)
-    source, address, port, reply = ends.source, ends.target.ip, request.port, request.reply
+    source = trace.sender(request, ends.source)
+    address, port, reply = ends.target.ip, request.port, request.reply
     failed = next((step for step in verdict.steps if step.state == "wrong"), None)
     answered = reply is not None and reply.answer == "answered"
     if (
@@ -99,6 +100,8 @@ async def diagnose(cluster: Cluster, request: TraceRequest) -> Verdict:
     if not faults:
         result = "is refused" if reply is not None and reply.answer == "refused" else "gets no answer"
         symptom = f"{source.name}'s connection to {address} port {port} {result}"
+        if publisher is None and isinstance(facts, Facts):
+            faults += _forwarded_by_others(place, _arrivals(facts), symptom, port)
         faults.append(_unexplained(cluster, publisher, published, facts, symptom, client))
     steps = [step for step in steps if step.step != "reply"]
     return Verdict(False, faults[0].detail, faults[0].remedy, [*steps, faults[0]])
@@ -220,6 +223,23 @@ async def _container_faults(
             if step.state == "wrong" and step.step != "daemon":  # a stopped daemon does not block traffic
                 return [step]
     return []
+
+
+def _forwarded_by_others(place: Place, seen: Seen, symptom: str, port: int) -> Iterator[Step]:
+    """Report where another program, such as Docker, forwards the probes for a port that it publishes."""
+    before, after = seen.headers.get("arrives"), seen.headers.get("leaves")
+    if before is None or after is None or before[1] == after[1]:
+        return
+    docker = seen.changed_by is not None and seen.changed_by.chain == "DOCKER"
+    _, address, inner = after
+    detail = (
+        f"{symptom}: {'Docker' if docker else 'another program'} on {place} forwards it to {address} "
+        f"port {inner} ({seen.changed or 'DNAT'}), where probably nothing listens or a firewall blocks it"
+    )
+    hint = f"make the server at {address} accept connections on port {inner}, or correct the port mapping"
+    if docker:
+        hint += f" (`docker ps --filter publish={port}` shows the container)"
+    yield place.fault("port", detail, hint=hint)
 
 
 def _unexplained(

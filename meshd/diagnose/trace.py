@@ -3,6 +3,7 @@
 evidence.py collects the evidence, and path.py judges it.
 """
 
+import time
 from collections.abc import Collection, Sequence
 from ipaddress import ip_address, ip_network
 from typing import Annotated, Literal
@@ -142,8 +143,35 @@ async def trace(cluster: Cluster, request: TraceRequest) -> Verdict:
     )
     if path.barred is None:
         well = request.reply is not None and request.reply.well
-        path = await _with_facts(cluster, path, found.item, search=not well)
+        bypass = None if well else await _past_network(cluster, path, sender(request, path.source))
+        path = bypass or await _with_facts(cluster, path, found.item, search=not well)
     return judge(path)
+
+
+def sender(request: TraceRequest, source: End) -> End:
+    """Return ``source`` with the address from which its container sent the probes."""
+    sent = request.inside.get(source.id, Survey()).seen.get("out", Seen()).headers.get("sent")
+    return msgspec.structs.replace(source, ip=sent[0]) if sent and _ip(sent[0]) else source
+
+
+async def _past_network(cluster: Cluster, path: Path, source: End) -> Path | None:
+    """Collect the evidence for probes that reach the host through another network, such as Docker's bridge.
+
+    ``source`` has the probes' address. Returns None if the probes leave the container through an endpoint, or
+    leave it without reaching the host. The container's routes are then the likelier fault.
+    """
+    if path.target.id or source.ip == path.source.ip:
+        return None
+    left = "leaves" in path.inside[source.id].seen["out"].stages
+    if left and await _meant(cluster, source.ip):
+        return None
+    # Without the endpoint's id and network, the host does not examine meshd's devices, which are not in use.
+    bare = msgspec.structs.replace(source, id="")
+    other = msgspec.structs.replace(path, source=bare, subnet="", gateway="", routed=True)
+    other = await _with_facts(cluster, other, None, search=True)
+    if left and "arrives" not in other.seen(source, "out_bare").stages:
+        return None
+    return msgspec.structs.replace(other, source=source, network="a network that meshd does not manage")
 
 
 async def translated_faults(
@@ -286,7 +314,7 @@ async def _find(cluster: Cluster, source: str, target: str) -> _Found:
         hint = "meshctl endpoint ls lists them"
         if _ip(source) is not None:
             hint += "; to test a published port, trace from any container to the host's address"
-        raise NotFound(f"no endpoint {source[:80]!r}", hint)
+        raise NotFound(f"no endpoint {source[:80]!r}", _removed(cluster, source) or hint)
     on = cluster.endpoints
     pairs = [(one, other) for one in sources for other in targets if on[one].network == on[other].network]
     if pairs:
@@ -298,13 +326,26 @@ async def _find(cluster: Cluster, source: str, target: str) -> _Found:
         to_id = _only(cluster, target, _local_first(cluster, beside or targets))
         return _Found(*_pair(cluster, from_id, to_id, ip), item, _barred(cluster, from_id, to_id))
     if ip is None:
-        hint = "meshctl endpoint ls lists them; or give an address"
+        hint = _removed(cluster, target) or "meshctl endpoint ls lists them; or give an address"
         if name := _failed_host(cluster):
             hint += f". New endpoints on {name} are not known here, because gossip does not reach that host: "
             hint += shell.meshctl("ping", name)
         raise NotFound(f"no endpoint {target[:80]!r}", hint)
     outside = End(text_ip(ip), text_ip(ip))
     return _Found(end_of(cluster, from_id, len(ip)), outside, item, _barred_outside(cluster, from_id, ip))
+
+
+def _removed(cluster: Cluster, text: str) -> str:
+    """Return a hint about the last removed endpoint with this name or address, or "" if no event has one."""
+    for event in reversed(cluster.events.kept()):
+        if event["kind"] == "endpoint-removed" and text in (event["name"], *event["ips"]):
+            when, host = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(event["time"])), event["host"]
+            return (
+                f"its endpoint on {host} was removed from network {event['network']} at {when}. "
+                f"On {host}, check whether the container has stopped or keeps restarting "
+                "(Docker: `docker ps --all`), and start or attach it again"
+            )
+    return ""
 
 
 def _failed_host(tables: Tables) -> str:

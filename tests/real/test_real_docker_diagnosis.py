@@ -6,11 +6,13 @@ The client `app` runs on host1 and the server `web` on host2. Every remedy is ex
 import json
 import re
 from contextlib import ExitStack, contextmanager
+from pathlib import Path
 from typing import NamedTuple
 
 import pytest
 from realdocker import DOCKER, IMAGE, Engine
 
+from meshctl.errors import EXIT_FAILED
 from meshctl.lab.host import SETTLE_S, wait_for
 from tests.lab.dnssite import CLOSED, FIRST, site_on, use_resolv_conf
 
@@ -40,6 +42,9 @@ else mount -t cgroup2 cgroup $at
 fi
 """
 FULL_NAME = "web.blue.mesh.internal"
+LIVE_RESTORE = "--live-restore"  # containers keep running while dockerd is stopped
+VIA_BRIDGE = (BOTH[0], *SECOND_NETWORK, WEB.format("-p 8080:8000"))
+NFT = "app: nft 'add table inet own; add chain inet own out {{ type filter hook output priority 0; {} }}'"
 
 
 class Case(NamedTuple):
@@ -139,6 +144,36 @@ BROKEN = {
         (BOTH[0], ON_BRIDGE, "host2: iptables -I DOCKER-USER -i eth0 -j DROP"), "host2 drops .* DOCKER-USER",
         to="192.0.2.2", port=8081,
     ),
+    "DOCKER-USER on the client's host, through Docker's bridge": Case(
+        (*VIA_BRIDGE, "host1: iptables -I DOCKER-USER -p tcp --dport 8080 -j DROP"), "host1 drops .* DOCKER-USER",
+        to="192.0.2.2", port=8080,
+    ),
+    "DOCKER-USER against the addresses of Docker's bridge": Case(
+        (*VIA_BRIDGE, "host1: iptables -I DOCKER-USER -s 172.16.0.0/12 -j DROP"), "host1 drops .* DOCKER-USER",
+        to="192.0.2.2", port=8080,
+    ),
+    "DOCKER-USER against the answers, through Docker's bridge": Case(
+        (*VIA_BRIDGE, "host1: iptables -I DOCKER-USER -i eth0 -j DROP"), "host1 drops .* DOCKER-USER",
+        to="192.0.2.2", port=8080,
+    ),
+    "DOCKER-USER on the server's host, through Docker's bridge": Case(
+        (*VIA_BRIDGE, "host2: iptables -I DOCKER-USER -i eth0 -j DROP"), "host2 drops .* DOCKER-USER",
+        to="192.0.2.2", port=8080,
+    ),
+    "client's firewall, through Docker's bridge": Case(
+        (*VIA_BRIDGE, "app: iptables -A OUTPUT -p tcp -j DROP"), "app drops its own packets", to="192.0.2.2", port=8080
+    ),
+    "forwarded queries dropped by iptables-legacy": Case(
+        (*BOTH, "app: iptables-legacy -A OUTPUT -o eth0 -p udp -j DROP"), "app drops the queries .* iptables-legacy"
+    ),
+    "answers dropped by iptables-legacy": Case(
+        (*BOTH, "app: iptables-legacy -A INPUT -i eth0 -p udp -j DROP"), "app drops the answers .* iptables-legacy"
+    ),
+    "output policy of iptables-legacy": Case((*BOTH, "app: iptables-legacy -P OUTPUT DROP"), "policy .* iptables-legacy"),
+    "forwarded queries dropped by nft": Case(
+        (*BOTH, NFT.format("oifname eth0 udp dport 53 drop;")), "app drops the queries .* inet own"
+    ),
+    "output policy of nft": Case((*BOTH, NFT.format("policy drop;")), "app drops its own packets .* inet own"),
 }  # fmt: skip
 
 
@@ -214,7 +249,7 @@ def site(lab, tmp_path_factory):
         for engine in engines:
             host, resolvers = engine.host, engine.dir / "resolv.conf"
             stack.callback(engine.down)
-            engine.up()
+            engine.up(LIVE_RESTORE)
             resolvers.write_text(f"nameserver {FIRST}\n")
             assert not engine.inside("mount", "--bind", str(resolvers), "/etc/resolv.conf")  # only for Docker
             host.wait_network("den")
@@ -262,13 +297,110 @@ def test_the_cause_is_named_and_its_remedy_works(site, name):
         wait_for("trace finds nothing wrong", 3 * SETTLE_S, lambda: not site.trace(case)[0])
 
 
-@pytest.mark.parametrize(
-    "script", [("host2: docker stop -t 0 web",), ("host2: docker kill web",)], ids=["stopped", "killed"]
-)
-def test_a_container_that_does_not_run_is_no_endpoint(site, script):
-    case, host = Case((*BOTH, *script)), site.engines["host1"].host
+def test_a_port_that_docker_publishes_leads_to_its_container(site):
+    idle = f"host2: docker run -d --name plain -p 8081:8000 {IMAGE}"
+    case, engine = Case((BOTH[0], idle), to="192.0.2.2", port=8081), site.engines["host2"]
     with site.set_up(case):
-        done = host.meshctl("trace", "app", "web", "--port", "8000")
-        assert "no endpoint 'web'" in done.stderr
-        site.run(["host2: docker start web"])
+        (fault,), _ = site.trace(case)
+        to = f"{engine.ip('plain', 'bridge')} port 8000"
+        assert f"is refused: Docker on host2 forwards it to {to}" in fault["detail"]
+        assert "accept connections on port 8000, or correct the port mapping" in fault["remedy"]
+        assert engine.well(*re.search("`docker (.*)`", fault["remedy"])[1].split()).endswith(" plain")
+        site.run([f"host2: docker exec -d plain {HTTPD.removeprefix(IMAGE)}"])
         wait_for("traffic flows", SETTLE_S, lambda: site.flows(case))
+        assert not site.trace(case)[0]
+
+
+START_WEB = ("host2: docker start web",)
+CRASHING = (
+    BOTH[1].replace("-d", "-d --restart always").replace("'echo", "'test -e /tmp/broken && exit 1; echo")
+)
+GONE = {  # the fault, the host and status of the container, and the repair
+    "stopped": ((*BOTH, "host2: docker stop -t 0 web"), "host2", "Exited", START_WEB),
+    "killed": ((*BOTH, "host2: docker kill web"), "host2", "Exited", START_WEB),
+    "stopped client": ((*BOTH, "host1: docker kill app"), "host1", "Exited", ("host1: docker start app",)),
+    "restarting": (
+        (BOTH[0], CRASHING, "host2: docker exec web sh -c '>/tmp/broken'", "host2: docker restart -t 0 web"),
+        "host2", "Restarting", ("host2: docker rm -f web", BOTH[1]),
+    ),
+}  # fmt: skip
+
+
+@pytest.mark.parametrize("name", GONE)
+def test_the_hint_for_a_removed_endpoint_leads_to_its_container(site, name):
+    script, where, status, repair = GONE[name]
+    case, host = Case(script[:2]), site.engines["host1"].host
+    hint = (
+        rf"on {where} was removed from network blue at .* UTC. On {where}, .*`docker (.*)`.*start or attach"
+    )
+
+    def explained():
+        done = host.meshctl("trace", "app", "web", "--port", "8000")
+        found = re.search(hint, done.stderr)
+        return (
+            found and done.returncode == EXIT_FAILED and status in site.engines[where].well(*found[1].split())
+        )
+
+    with site.set_up(case):
+        site.run(script[2:])
+        wait_for("the printed command shows the container", 3 * SETTLE_S, explained)
+        site.run(repair)
+        wait_for("traffic flows", SETTLE_S, lambda: site.flows(case))
+
+
+def test_doctor_lists_a_paused_container_without_failing(site):
+    case, host = Case((*BOTH, "host2: docker network connect den web", PAUSE)), site.engines["host2"].host
+
+    def listed():
+        return [each for each in host.json("doctor") if each["check"] == "paused"]
+
+    with site.set_up(case):
+        wait_for("doctor lists the pause", SETTLE_S, listed)
+        (finding,) = listed()
+        assert finding["detail"].startswith("web is paused")
+        assert not host.meshctl("doctor").returncode
+        site.shell("host2", finding["remedy"])
+        wait_for("traffic flows", SETTLE_S, lambda: site.flows(case))
+        wait_for("doctor lists no pause", SETTLE_S, lambda: not listed())
+
+
+def test_names_resolve_again_once_docker_is_started(site):
+    case, engine = Case(BOTH), site.engines["host1"]
+    with site.set_up(case):
+        engine.stop()
+        try:
+            (fault,), _ = site.trace(case)
+        finally:
+            engine.start(LIVE_RESTORE)
+        assert "dockerd is not running" in fault["detail"]
+        assert fault["remedy"].startswith("on host1, start Docker if it is stopped")
+        wait_for("traffic flows", SETTLE_S, lambda: site.flows(case))
+        assert not site.trace(case)[0]
+
+
+@contextmanager
+def frozen(pid, group):
+    """Pause a process as a program other than a container runtime would, in a new cgroup."""
+    v1 = Path("/sys/fs/cgroup/freezer").exists()
+    folder = Path("/sys/fs/cgroup", "freezer" if v1 else "", group)
+    file, on, off = ("freezer.state", "FROZEN", "THAWED") if v1 else ("cgroup.freeze", "1", "0")
+    folder.mkdir()  # Engine.down removes it
+    (folder / "cgroup.procs").write_text(pid)
+    (folder / file).write_text(on)
+    try:
+        yield
+    finally:
+        (folder / file).write_text(off)
+
+
+def test_a_server_that_another_program_froze_answers_once_that_program_resumes_it(site):
+    case, engine = Case(BOTH, on="host2"), site.engines["host2"]
+    with site.set_up(case):
+        wait_for("traffic flows", SETTLE_S, lambda: site.flows(case))
+        with frozen(engine.well("inspect", "-f", "{{.State.Pid}}", "web"), f"{engine.host.ns}/batch"):
+            assert not site.flows(case)
+            (fault,), _ = site.trace(case)
+            assert fault["detail"].endswith("/batch is frozen")
+            assert fault["remedy"] == "on host2, resume it with the program that paused it"
+        wait_for("traffic flows", SETTLE_S, lambda: site.flows(case))
+        assert not site.trace(case)[0]

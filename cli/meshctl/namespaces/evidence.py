@@ -54,7 +54,14 @@ def collected(ends: Mapping[str, Any], port: int, *, udp: bool = False) -> Itera
         }
         works = False
         if (within := entered.get(source["id"])) is not None:
-            at = (source["ip"], target["ip"], port)
+            sender = source["ip"]
+            if not target["id"] and not ends.get("port"):
+                # The route to the outside may use another network, such as Docker's bridge. Applications then
+                # send from their address on that network, and firewalls may treat that address differently.
+                chosen = within(lambda: probe.source_for(target["ip"]))
+                sender = sender if chosen in ("", target["ip"]) else chosen
+                source = source | {"sender": sender}
+            at = (sender, target["ip"], port)
             # Skip the MTU test (0) for a target outside the cluster, where path MTU discovery applies.
             mtu = ends["mtu"] if target["id"] else 0
             with progress("testing the path"):
@@ -164,6 +171,7 @@ def _survey(
         if (within := entered.get(end["id"])) is not None and end["id"] not in running:
             inquiry = {
                 "address": end["ip"],
+                "sender": end.get("sender", ""),
                 "peer": peer["ip"],
                 "port": port,
                 "serves": end is target,

@@ -121,13 +121,9 @@ def try_path(source: str, target: str, port: int, mtu: int, *, udp: bool = False
 
     answer = attempt(source)
     found: dict[str, Any] = {"answer": answer, "full": None}
-    chosen = source_for(target)
-    if not mtu and answer == "silent" and chosen not in ("", source, target):
-        # The default route may belong to another network, such as Docker's bridge, which passes only packets
-        # from its own addresses. Applications use such an address.
-        found["answer"] = other if (other := attempt(chosen)) in ("answered", "refused") else answer
     if not mtu or answer == "unreachable":
         return found
+    chosen = source_for(target)
     if answer == "answered" and chosen not in ("", source) and attempt(chosen) == "silent":
         found["bad_source"] = chosen
     answered = _pings(source, target, 0, SERIES)

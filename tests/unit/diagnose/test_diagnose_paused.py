@@ -86,3 +86,13 @@ async def test_a_frozen_cgroup_names_the_runtime(hosts, cgroup, remedy):
     found = await paused.review(two, request, FINE)
     assert not found.ok
     assert found.remedy.endswith(remedy)
+
+
+async def test_doctor_lists_only_this_hosts_paused_containers(hosts):
+    one, two = hosts
+    await pause(two)
+    (found,) = await paused.findings(two)
+    assert (found.state, found.remedy) == ("warn", "docker unpause shop-1")
+    assert not await paused.findings(one)
+    await pause(two, undo=True)
+    assert not await paused.findings(two)

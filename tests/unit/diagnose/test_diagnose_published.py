@@ -4,7 +4,7 @@ import pytest
 
 from meshd.diagnose import services
 from meshd.diagnose.evidence import END, LOOK
-from meshd.diagnose.facts import Facts, Reply, Rule, Seen
+from meshd.diagnose.facts import Facts, Reply, Rule, Seen, Survey
 from meshd.diagnose.trace import TraceRequest
 from meshd.endpoints.request import AttachRequest, Netns
 from meshd.errors import Unavailable
@@ -120,3 +120,24 @@ async def test_a_services_published_port_leads_to_its_backends(monkeypatch, name
         patch.setattr(queries, "ask", REAL_ASK)
         await manage.create(site.one, ServiceRequest("blue", name, ("80:8000",), published=("7000:80",)))
     assert (await traced(site, 7000, REFUSED, Seen(FORWARDED), "refused")).verdict.startswith(verdict)
+
+
+@pytest.mark.parametrize(("chain", "program"), [("DOCKER", "Docker"), ("c", "another program")])
+async def test_a_port_that_another_program_publishes_is_followed_to_its_server(site, chain, program):
+    headers = {"arrives": ("192.0.2.1", "192.0.2.2", 81), "leaves": ("192.0.2.1", "172.17.0.2", 80)}
+    seen = Seen(FORWARDED, changed="'dnat'", changed_by=Rule("ip", "nat", chain, 2), headers=headers)
+    found = await traced(site, 81, REFUSED, seen)
+    assert f"{program} on host2 forwards it to 172.17.0.2 port 80" in found.verdict
+    assert "make the server at 172.17.0.2 accept connections on port 80" in found.remedy
+    assert ("docker ps" in found.remedy) == (program == "Docker")
+
+
+async def test_probes_through_dockers_bridge_are_followed_by_their_address_there(site):
+    address = text_ip(site.one.hosts[site.two.me].vtep)
+    sent = Seen(frozenset({"sent", "leaves"}), headers={"sent": ("172.17.0.2", address, 8080)})
+    site.answers["host1", END] = {"out_bare": DROPPED}
+    request = TraceRequest("web", address, 8080, SILENT, {"aa" * 16: Survey(seen={"out": sent})})
+    found = await services.diagnose(site.one, request)
+    assert found.verdict.startswith("host1 drops")
+    assert site.question.ends[0].ip == "172.17.0.2"
+    assert "saddr { 172.17.0.2," in found.remedy

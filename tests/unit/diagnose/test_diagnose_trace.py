@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from meshd.diagnose.evidence import BEGIN, END, EXAMINE, LOOK
 from meshd.diagnose.facts import End, Facts, Reply, Seen
 from meshd.diagnose.trace import Ends, TraceRequest, ends, trace
+from meshd.endpoints.detach import detach_all
 from meshd.endpoints.request import AttachRequest, Netns
 from meshd.errors import BadRequest, Conflict, NotFound, Unavailable
 from meshd.hosts.queries import Unanswered
@@ -51,6 +52,18 @@ async def test_of_several_endpoints_of_one_name_the_one_on_the_same_network_is_m
         await ends(host, "b", "192.0.2.9")
     with pytest.raises(NotFound, match="no endpoint 'd'"):
         await ends(host, "a", "d")
+
+
+@pytest.mark.parametrize("names", [("a", "c"), ("c", "a")])
+async def test_the_hint_says_where_and_when_an_endpoint_was_removed(names):
+    host = await cluster()
+    await detach_all(host, [bytes.fromhex((await ends(host, "c", "b")).source.id)])
+    with pytest.raises(NotFound, match="no endpoint 'c'") as removed:
+        await ends(host, *names)
+    assert removed.value.hint.startswith("its endpoint on host1 was removed from network green at 1970-01-01")
+    with pytest.raises(NotFound) as unknown:
+        await ends(host, "a", "d")
+    assert "removed" not in unknown.value.hint
 
 
 @pytest.mark.parametrize(
