@@ -14,6 +14,7 @@ from realdocker import DOCKER, IMAGE, Engine
 
 from meshctl.errors import EXIT_FAILED
 from meshctl.lab.host import SETTLE_S, wait_for
+from tests.lab.commands.site import advised
 from tests.lab.dnssite import CLOSED, FIRST, site_on, use_resolv_conf
 
 pytestmark = pytest.mark.long
@@ -304,8 +305,10 @@ def test_a_port_that_docker_publishes_leads_to_its_container(site):
         (fault,), _ = site.trace(case)
         to = f"{engine.ip('plain', 'bridge')} port 8000"
         assert f"is refused: Docker on host2 forwards it to {to}" in fault["detail"]
-        assert "accept connections on port 8000, or correct the port mapping" in fault["remedy"]
-        assert engine.well(*re.search("`docker (.*)`", fault["remedy"])[1].split()).endswith(" plain")
+        assert f"at {to.split()[0]} accept connections on port 8000" in fault["remedy"]
+        advised(fault, "or correct the port mapping")
+        command = re.search("`docker (.*)`", advised(fault, "shows the container"))[1]
+        assert engine.well(*command.split()).endswith(" plain")
         site.run([f"host2: docker exec -d plain {HTTPD.removeprefix(IMAGE)}"])
         wait_for("traffic flows", SETTLE_S, lambda: site.flows(case))
         assert not site.trace(case)[0]
@@ -373,7 +376,7 @@ def test_names_resolve_again_once_docker_is_started(site):
         finally:
             engine.start(LIVE_RESTORE)
         assert "dockerd is not running" in fault["detail"]
-        assert fault["remedy"].startswith("on host1, start Docker if it is stopped")
+        assert advised(fault, "start Docker if it is stopped").startswith("on host1")
         wait_for("traffic flows", SETTLE_S, lambda: site.flows(case))
         assert not site.trace(case)[0]
 
@@ -401,6 +404,6 @@ def test_a_server_that_another_program_froze_answers_once_that_program_resumes_i
             assert not site.flows(case)
             (fault,), _ = site.trace(case)
             assert fault["detail"].endswith("/batch is frozen")
-            assert fault["remedy"] == "on host2, resume it with the program that paused it"
+            assert advised(fault, "resume it with the program that paused it").startswith("on host2")
         wait_for("traffic flows", SETTLE_S, lambda: site.flows(case))
         assert not site.trace(case)[0]
