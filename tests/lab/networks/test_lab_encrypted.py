@@ -111,7 +111,7 @@ def test_nothing_leaves_in_clear_whatever_is_broken(
     assert VXLAN_PORT not in ports
     over_ipv6 = [frame for frame in capture.frames() if frame[12:14] == b"\x86\xdd"]
     assert [frame for frame in over_ipv6 if frame[20] == 17] == [], "VXLAN to an address in the tunnel"
-    assert not first.status()["health"]
+    wait_for("the alarms end", 90, lambda: not first.status()["health"])  # a broken path needs a new probe
 
 
 def peers(host: Host) -> str:
