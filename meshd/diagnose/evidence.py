@@ -417,7 +417,7 @@ def decode(body: bytes) -> Question:
         for address in (*(each for each, _ in asked.translated), *asked.upstream):
             ip_address(address)
     except ValueError:  # includes msgspec's decoding errors
-        raise BadRequest("the question is not understood", "upgrade meshd there") from None
+        raise BadRequest("the question is not understood") from None
     return asked
 
 

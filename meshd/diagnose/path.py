@@ -333,7 +333,7 @@ def _rows(path: Path) -> Iterator[Step]:
         rows, at = [row for row in path.of(end).rows if not row.startswith(ACCEPTS)], end.host_name
         if rows:
             more = f" and {len(rows) - 1} more" if len(rows) > 1 else ""
-            remedy = f"find out who changes it, on {at}: meshctl diff; journalctl -u meshd"
+            remedy = f"find out who changes it, on {at}: meshctl diff; meshctl status"
             yield Step(
                 "kernel", "wrong", f"{at}'s kernel is not as it should be: {rows[0]}{more}", at, remedy
             )
@@ -556,8 +556,12 @@ def _silent_daemons(path: Path, state: State) -> Iterator[Step]:
         route = path.survey(other).routes.get("control")
         if state != "wrong" and path.tunnelled and found.timed_out:
             port, hosts = path.gossip_port, f"{other.host_name} and {end.host_name}"
-            why = f"{end.host_name} runs, but TCP port {port} is blocked between {hosts}"
-            remedy = remedy.removeprefix(f"see that {end.host_name} runs, and ")
+            why = (
+                f"{end.host_name} runs, but TCP port {port} does not answer: either it is blocked between "
+                f"{hosts}, or meshd there is frozen and its listen queue is full"
+            )
+            remedy = f"open UDP and TCP port {port} between the hosts; to check meshd, "
+            remedy += restart_if_hung(end.host_name)
         elif route is not None and route.neighbour == "failed" and not route.gateway:
             why += (
                 f"; {other.host_name} cannot even resolve its MAC, so it is off, its link is down, "
@@ -573,6 +577,11 @@ def _silent_daemons(path: Path, state: State) -> Iterator[Step]:
             )
             remedy += "; meshd then repairs its devices (until then, meshctl doctor there lists broken ones)"
         yield Step("daemon", state, why, end.host_name, remedy)
+
+
+def restart_if_hung(host: str) -> str:
+    """Return the advice for a host whose daemon may be frozen."""
+    return f"on {host}: meshctl status; if that hangs, systemctl restart meshd"
 
 
 def _reply(path: Path, steps: list[Step]) -> Iterator[Step]:

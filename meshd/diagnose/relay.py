@@ -14,6 +14,7 @@ import trio
 from meshd import shell
 from meshd.diagnose.evidence import Question, decode
 from meshd.diagnose.facts import LOSS_MIN, HexId, Silence
+from meshd.diagnose.path import restart_if_hung
 from meshd.errors import BadRequest, MeshdError
 from meshd.hosts import queries
 from meshd.kernel.firewall.packetwatch import PROBE_PORT
@@ -144,7 +145,7 @@ async def answer(cluster: Cluster, body: bytes) -> object:
     try:
         asked = msgspec.json.decode(body, type=Relayed)
     except msgspec.DecodeError:
-        raise BadRequest("the question is not understood", "upgrade meshd there") from None
+        raise BadRequest("the question is not understood") from None
     host = bytes.fromhex(asked.host)
     if not asked.name:
         return host in cluster.members and await _closed(cluster, host) is None
@@ -189,13 +190,14 @@ async def _only_port_blocked(cluster: Cluster, host: HostId) -> Silence | None:
         if heard is None or cluster.now() - heard > 2 * CONNECT_S:
             return None
         why = f"{address} does not answer over TCP, although {name}'s gossip arrives: a firewall may drop TCP"
-        return Silence(why, f"open TCP port {address.port} {there}", host_runs=True, timed_out=True)
+        # Not ``timed_out``, which allows for a frozen daemon: this one still gossips.
+        return Silence(why, f"open TCP port {address.port} {there}", host_runs=True)
     why = (
         f"{address} does not answer, although that address answers on another port: "
         f"{name} seems to be up, and a firewall probably drops port {address.port}, "
         "unless meshd there is frozen and its listen queue is full"
     )
-    remedy = f"open UDP and TCP port {address.port} {there}; to check meshd, {_restart_if_hung(name)}"
+    remedy = f"open UDP and TCP port {address.port} {there}; to check meshd, {restart_if_hung(name)}"
     return Silence(why, remedy, host_runs=True, timed_out=True)
 
 
@@ -214,8 +216,5 @@ def _hung(cluster: Cluster, host: HostId) -> Silence:
         "it may be frozen or overloaded, have another key or be too old for queries, "
         "or the network may drop large packets"
     )
-    return Silence(why, f"check the path MTU, and {_restart_if_hung(name)}", True)
-
-
-def _restart_if_hung(name: str) -> str:
-    return f"on {name}: meshctl status; if that hangs, systemctl restart meshd"
+    remedy = f"upgrade meshd on {name} if it is older; otherwise check the path MTU"
+    return Silence(why, f"{remedy}, and {restart_if_hung(name)}", True)

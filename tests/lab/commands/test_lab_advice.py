@@ -252,6 +252,7 @@ def test_an_entry_that_another_program_keeps_deleting_is_shown_and_restored_once
         failed(site, "web db", "host1's kernel is not as it should be"), "find out who changes it"
     )
     site.look(remedy, "host1", "meshctl diff", "{db_mac}")
+    site.look(remedy, "host1", "meshctl status", "another program keeps changing .*{db_mac}")
     flows(site, "web db", 150)
 
 

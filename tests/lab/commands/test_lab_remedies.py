@@ -15,7 +15,7 @@ from meshctl.lab.ping import ping
 from tests.lab import wireguard
 from tests.lab.commands.advice import NOTICED_S, findings, new_site, printed, run, shown
 from tests.lab.commands.breakages import nft
-from tests.lab.commands.site import Site
+from tests.lab.commands.site import Site, advised
 from tests.lab.labtools import reinstall
 from tests.support.sockets import socket_in
 
@@ -145,7 +145,7 @@ def test_a_blocked_gossip_port_is_told_from_a_host_that_is_off(site, attach):
         f"ip {end} 192.0.2.2 meta l4proto {{{{ tcp, udp }}}} th dport 7947 drop" for end in ("saddr", "daddr")
     )
     case = nft("lan", "bridge", "forward", "; ".join(rules), "")
-    blocked = "host2 runs, but TCP port 7947 is blocked between host1 and host2"
+    blocked = "host2 runs, but TCP port 7947 does not answer: either it is blocked between host1 and host2"
     wait_for("the path works", NOTICED_S, lambda: site.flows("web db"))
     try:
         site.run(case.script, check=True)
@@ -153,10 +153,11 @@ def test_a_blocked_gossip_port_is_told_from_a_host_that_is_off(site, attach):
         assert "7947" in shown(one, printed(one, "failed: host2: to find the cause, run: (.*?);"))
         found = site.trace("web db")
         assert found["ok"]
-        assert blocked in [step["detail"] for step in found["steps"]]
+        assert any(step["detail"].startswith(blocked) for step in found["steps"]), found
         assert found["remedy"].startswith("open UDP and TCP port 7947")
         hint = one.meshctl("trace", "web", new.name).stderr
-        command = re.search("New endpoints on host2 are not known here.*: (meshctl .*)", hint)[1]
+        advised({"remedy": hint}, "are not known here, because gossip does not reach that host")
+        command = re.search("New endpoints on host2 .*: (meshctl .*)", hint)[1]
         assert "7947" in json.loads(one.run("sh", "-c", f"{command} --json").stdout)["verdict"]
     finally:
         site.run(case.undo, check=False)

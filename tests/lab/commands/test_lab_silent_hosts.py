@@ -9,8 +9,9 @@ import pytest
 
 from meshctl.lab.host import wait_for
 from tests.lab import dnssite
-from tests.lab.commands.site import Site
+from tests.lab.commands.site import Site, advised
 from tests.lab.commands.tracecases import NOTICED_S, Case, diagnosis, follow, lines, rule, run
+from tests.lab.labtools import released_package
 
 pytestmark = pytest.mark.long
 
@@ -32,7 +33,10 @@ CASES = {
     "dropped by the host": Case(
         DROP, PING, "a firewall probably drops port 7947", "(host2)'s firewall, there: (.*?);", "{0}: {1}", UNDROP, "host2 drops .*7947", UNDROP
     ),
-    "dropped on the way": Case(BLOCK, PING, "a firewall probably drops port 7947", "open UDP and TCP port 7947", UNBLOCK, UNBLOCK),
+    "dropped on the way": Case(BLOCK, PING, "a firewall probably drops port 7947", "open UDP and TCP port (7947)", UNBLOCK, UNBLOCK),
+    "all TCP dropped": Case(
+        rule("lan", "bridge", "forward", "meta l4proto tcp drop")[0], PING, "although host2's gossip arrives", "open TCP port ", UNBLOCK, UNBLOCK
+    ),
     "unplugged": Case(UNPLUG, PING, "host2 is off or cut off", "see that host2 runs", PLUG, PLUG),
     "no route back": Case(
         "host2: ip route add blackhole 192.0.2.1", PING, "host2 is off or cut off", "routes and firewall, on (host2): (.*)", "{0}: {1}",
@@ -68,8 +72,12 @@ def frozen(host):
             os.kill(pid, signal.SIGCONT)
 
 
-@pytest.mark.parametrize("waiting", [0, 120, 130], ids=["empty queue", "filling queue", "full queue"])
-def test_a_frozen_daemon_is_not_taken_for_a_network_fault(site, waiting):
+@pytest.mark.parametrize(
+    ("command", "waiting"),
+    [(PING, 0), (PING, 120), (PING, 130), ("trace web db", 130)],
+    ids=["empty queue", "filling queue", "full queue", "full queue beside a working path"],
+)
+def test_a_frozen_daemon_is_not_taken_for_a_network_fault(site, command, waiting):
     """The kernel completes 129 connections for a frozen daemon. After that, it ignores them as a firewall would."""
     two = site.lab.hosts[1]
     with frozen(two), ExitStack() as connections:
@@ -78,14 +86,38 @@ def test_a_frozen_daemon_is_not_taken_for_a_network_fault(site, waiting):
                 connections.enter_context(
                     dnssite.connect(site.lab.lan, two.address, tcp=True, port=7947, timeout=1)
                 )
-        found = diagnosis(site, PING)
-        assert "frozen" in found["verdict"], found
+        found = diagnosis(site, command)
+        (step,) = (each for each in found["steps"] if each["step"] == "daemon")
+        assert "frozen" in (step["detail"] if found["ok"] else found["verdict"]), found
         status, restart = re.search(
             "on host2: (meshctl status); if that hangs, (.*)", found["remedy"]
         ).groups()
         assert "did not answer" in run(site, f"host2: {status}", check=False)
         two.kill()  # as systemd does when a daemon ignores SIGTERM
         run(site, f"host2: {restart}")
+    wait_for("host2 answers", NOTICED_S, lambda: works(site))
+
+
+def test_a_host_beside_a_working_path_answers_once_the_packet_loss_is_repaired(site):
+    try:
+        run(site, LOSE)
+        advised(diagnosis(site, "trace web db"), "repair the packet loss, and try again")
+    finally:
+        run(site, UNBLOCK)
+    wait_for("host2 answers", NOTICED_S, lambda: not diagnosis(site, "trace web db")["remedy"])
+
+
+def test_a_host_that_is_too_old_for_queries_answers_after_an_upgrade(site):
+    two = site.lab.hosts[1]
+    with released_package(site.lab) as package:
+        two.stop()
+        two.start(package)
+        try:
+            found = diagnosis(site, PING)
+            assert "too old for queries" in found["verdict"], found
+            advised(found, "if it is older")
+        finally:
+            run(site, "host2: systemctl restart meshd")
     wait_for("host2 answers", NOTICED_S, lambda: works(site))
 
 
@@ -99,6 +131,7 @@ def test_a_missing_record_is_not_trusted_while_gossip_is_blocked(site, attach):
         for target in (new.v4, "store"):
             found = diagnosis(site, f"trace web {target}")
             assert "unless it is new on host2, which gossip does not reach" in found["verdict"], found
+        advised(found, "if it is on ")
         assert "7947" in run(
             site, "host1: " + re.search("(meshctl ping .*?);", found["remedy"])[1], check=False
         )

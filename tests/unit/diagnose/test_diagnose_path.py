@@ -287,6 +287,14 @@ def test_a_path_that_answers_is_fine_whatever_a_daemon_says():
     assert [step.state for step in found.steps] == ["ok", "ok", "unknown", "ok"]
 
 
+def test_a_silent_port_beside_a_working_path_may_be_a_firewall_or_a_frozen_daemon():
+    silent = {"h1": HERE, "h2": Silence("host2 is off or cut off", "see that host2 runs", timed_out=True)}
+    found = judge(replace(PATH, facts=silent, reply=Reply("answered", full=True)))
+    assert "blocked between host1 and host2, or meshd there is frozen" in found.steps[2].detail
+    assert found.remedy.startswith("open UDP and TCP port")
+    assert found.remedy.endswith("if that hangs, systemctl restart meshd")
+
+
 def test_without_a_probe_nothing_is_claimed_that_was_not_seen():
     found = judge(PATH)
     assert (found.ok, found.verdict) == (True, "nothing wrong was found up to db")
@@ -389,7 +397,7 @@ def test_there_is_no_step_for_what_is_not_known_or_not_on_the_way(path, steps):
     [
         (broken(with_end(WEB, up=False)), "interface: wrong host1", "namespace on host1: ip link set eth0 up"),
         (broken({"versions": {"aa": (0, 3)}}), "record: wrong host1", "on host1: meshctl ping host2"),
-        (broken(there={"rows": ("fdb",)}), "kernel: wrong host2", "on host2: meshctl diff; journalctl -u meshd"),
+        (broken(there={"rows": ("fdb",)}), "kernel: wrong host2", "on host2: meshctl diff; meshctl status"),
         (broken(seen(HERE, out=NOT_SENT), seen(THERE, out=Seen())), "firewall: wrong host1", "accept UDP 4789 before it"),
         (broken(there=ARRIVES), "probes: wrong host2", "on host2 with `meshctl capture bb`"),
         (broken(seen(HERE, sealed_out=NOT_SENT, out=Seen()), seen(THERE, out=Seen()), wireguard_port=17947),
