@@ -80,9 +80,10 @@ class Describer:
         """Raise the docker-labels alarm if a running container has an unusable label, or else clear it."""
         endpoints = self._cluster.endpoints
         self._problems = {id_: text for id_, text in self._problems.items() if id_ in endpoints}
-        hint = "correct the label and recreate the container"
+        correct = "correct the label and recreate the container"
+        restore = "pull or build the image if it was removed, and recreate the container"
         alarms = (
-            BAD_LABEL(f"container {endpoints[id_].name}: {text}", hint)
+            BAD_LABEL(f"container {endpoints[id_].name}: {text}", restore if text == UNVERIFIED else correct)
             for id_, text in self._problems.items()
         )
         self._cluster.alarms.update(BAD_LABEL, next(alarms, None))

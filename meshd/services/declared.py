@@ -96,7 +96,11 @@ class Declared:
             try:
                 await manage.create(self._cluster, request)
             except MeshdError as error:
-                return NOT_APPLIED(f"{where} cannot create service {name}: {error.what}", error.hint)
+                # The error's own hint is meant for `meshctl service create`, and may name its flags.
+                hint = (
+                    "remove the cause (meshd keeps trying), or correct the label and recreate the container"
+                )
+                return NOT_APPLIED(f"{where} cannot create service {name}: {error.what}", hint)
         elif flags := _differences(service, settings):
             full = f"{self._cluster.networks.shown(network)}/{name}"
             remedy = shell.meshctl("service", "update", full, *flags)

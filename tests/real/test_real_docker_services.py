@@ -130,7 +130,7 @@ def cart_answers(engine):
             "meshd reads meshd.service and meshd.label.KEY; correct the label and recreate",
         ),
         (("publish", "expose"), "[publish=HOST_PORT:PORT]"),
-        (("8090", "8091"), "published by service blue/old; nothing was changed; choose another host port"),
+        (("8090", "8091"), "or correct the label and recreate the container"),
     ],
     ids=["unknown label", "unknown word", "port in use"],
 )
@@ -155,4 +155,32 @@ def test_a_container_that_is_connected_to_the_network_in_its_label_gets_its_serv
     wait_for("status reports the label", SETTLE_S, lambda: complaints(here))
     assert "not on network blue (connect the container to that network)" in complaints(here)[0]
     here.well("network", "connect", "blue", "cart1")
+    cart_answers(here)
+
+
+@pytest.mark.remedy("service-label")
+def test_a_label_is_applied_once_the_cause_of_its_failure_is_removed(pair):
+    here, _ = pair
+    here.host.json("service", "create", "blue", "old", "--port", "81", "--publish", "8090:81")
+    here.run("cart1", "blue", "--label", GOOD_LABEL, command=SERVER)
+    wait_for("status reports the label", SETTLE_S, lambda: complaints(here))
+    assert "published by service blue/old; nothing was changed; remove the cause" in complaints(here)[0]
+    here.host.json("service", "rm", "old")
+    cart_answers(here)
+
+
+@pytest.mark.remedy("docker-labels")
+def test_a_container_whose_image_was_removed_gets_its_service_once_it_is_recreated(pair):
+    here, _ = pair
+    build = ("import", "-c", "LABEL version=1", str(image(here.dir.parent)), "cart")
+    container = ("--name", "cart1", "--network", "blue", "--label", GOOD_LABEL, "cart", *SERVER)
+    image_id = here.well(*build).strip()
+    here.well("create", *container)
+    here.well("rmi", "-f", image_id)
+    here.well("start", "cart1")
+    wait_for("status reports the image", SETTLE_S, lambda: complaints(here))
+    assert "pull or build the image if it was removed, and recreate the container" in complaints(here)[0]
+    here.well(*build)
+    here.well("rm", "-f", "cart1")
+    here.well("run", "-d", *container)
     cart_answers(here)

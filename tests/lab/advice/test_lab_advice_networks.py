@@ -77,6 +77,29 @@ def test_the_default_bridge_is_created_once_the_pool_has_a_free_range(operator):
     flows(*(operator.attach(host, name, network="bridge") for name in ("web", "db")))
 
 
+@pytest.mark.remedy("no-bridge")
+def test_the_default_bridge_is_created_once_the_disk_has_space(operator):
+    (host,) = operator.hosts(1)
+    host.kill()
+    reinstall(host)
+    host.configure(pools={"v4": ["10.8.0.0/24"]})
+    # The route keeps meshd from creating the network until the disk is full.
+    run(host, "ip route add 10.8.0.0/24 dev eth0")
+    run(host, "mount -t tmpfs -o size=100m,mode=700,uid=$(stat -c %u /var/lib/meshd) disk /var/lib/meshd")
+    host.start()
+    host.run("sh", "-c", "head -c 101M /dev/zero >/var/lib/meshd/ballast")
+    # Fill the journal's last block, with records that are no larger than the default bridge's.
+    creations = (
+        ("network", "create", f"n{n}", "-d", "bridge", "--subnet", f"10.9.{n}.0/24") for n in range(100)
+    )
+    assert any(host.meshctl(*each).returncode for each in creations)
+    run(host, "ip route del 10.8.0.0/24")
+    folder = printed(host, r"no network bridge .* free space on, or repair, the file system of (\S+)")
+    run(host, f"rm {folder}/ballast")
+    ends(host, "no network bridge|No space left")
+    flows(*(operator.attach(host, name, network="bridge") for name in ("web", "db")))
+
+
 @pytest.mark.remedy("shadowed-sockets")
 @pytest.mark.parametrize("moved", ["service", "endpoint"])
 def test_a_service_behind_a_published_port_gets_its_traffic(operator, moved):

@@ -158,7 +158,7 @@ def test_a_host_behind_nat_advertises_the_printed_address(site, asked):
 
 
 @remedy("underlay")
-@pytest.mark.parametrize("bind", ["192.0.2.2", None])
+@pytest.mark.parametrize("bind", ["192.0.2.2", "eth0", None])
 def test_a_host_that_lost_its_address_gets_it_back(site, bind):
     two = site.lab.hosts[1]
     restart(two, gossip={"bind": bind})
@@ -166,14 +166,14 @@ def test_a_host_that_lost_its_address_gets_it_back(site, bind):
     advice = printed(two, "peers cannot reach this host: .*?; (.*)")
     assert not site.flows("web db")
     if bind:
-        assert bind not in run(two, re.search("`(.*?)`", advice)[1])
+        assert two.address not in run(two, re.search("`(.*?)`", advice)[1])
     assert re.search("assign it an address|assign that address", advice)
     run(two, f"ip address add {two.address}/24 dev eth0; ip route add default via 192.0.2.254")
     all_is_well(site)
 
 
 @remedy("underlay")
-@pytest.mark.parametrize("bind", ["192.0.2.2", None])
+@pytest.mark.parametrize("bind", ["192.0.2.2", "eth0", None])
 def test_a_host_that_lost_its_address_moves_to_another_interface(site, bind):
     two = site.lab.hosts[1]
     restart(two, gossip={"bind": bind})

@@ -67,7 +67,7 @@ async def test_container_labels_join_those_of_the_driver_options_and_end_the_wai
         ({"meshd.service": "web"}, "names no port", False),
         ({"meshd.service": "web 80 network=red"}, "not on network red", False),
         ({f"meshd.label.k{n}": "" for n in range(33)}, "limit is 32", True),
-        (None, "image's labels", True),
+        (None, "image's labels; pull or build the image", True),
     ],
 )
 async def test_a_label_without_effect_is_reported_while_its_container_runs(host, labels, problem, pending):
