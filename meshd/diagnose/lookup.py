@@ -70,8 +70,10 @@ async def diagnose(cluster: Cluster, request: TraceRequest, lookup: Lookup) -> V
     detail = f"{symptom}; the cause is unknown: {result}"
     if resolver not in NAME_SERVERS:
         detail += f", and meshd's name server {NAME_SERVERS[0]} {RESULTS[lookup.direct]}"
+    test = shell.command("dig", f"@{upstream[0] if upstream else resolver}", lookup.name)
+    remedy = f"test that resolver on {source.host_name}: {test}"
     if not upstream:
-        return wrong(detail, f"on {source.host_name}: meshctl doctor")
+        return wrong(detail, remedy)
     detail += f"; meshd relays such names to {', '.join(upstream)}, "
     if faults or await outage.any_answers(upstream):
         detail += (
@@ -80,5 +82,4 @@ async def diagnose(cluster: Cluster, request: TraceRequest, lookup: Lookup) -> V
         )
     else:
         detail += "which fails other queries too"
-    test = shell.command("dig", f"@{upstream[0]}", lookup.name)
-    return wrong(detail, f"test that resolver on {source.host_name}: {test}")
+    return wrong(detail, remedy)

@@ -87,7 +87,7 @@ REASONS = (
         ),
     ),
 )
-UNKNOWN = "the cause is unknown", "check that meshd's rules are up to date: meshctl diff; meshctl doctor"
+UNKNOWN = "the cause is unknown", "check whether another program changes meshd's rules: meshctl doctor"
 
 
 def explain(rule: str) -> tuple[str, str]:

@@ -388,8 +388,8 @@ BETWEEN_HOSTS = {
         "check that the burst exceeds", ("host1", "tc -s [^)]*", r"burst (\d{{5}}b|\d\dKb)"), fix=NARROW.undo
     ),
     "closed tcp port": nft(
-        "lan", "bridge", "forward", "ip saddr 192.0.2.1 ip daddr 192.0.2.2 tcp dport 7947 drop", "TCP 7947 from host1 to host2",
-        "ping host2",
+        "lan", "bridge", "forward", "ip saddr 192.0.2.1 ip daddr 192.0.2.2 tcp dport 7947 drop",
+        "cannot connect to TCP 7947 of host2", "ping host2",
     ).says("in the firewalls on and between"),
     "closed gossip port": nft(
         "lan", "bridge", "forward", "ip saddr 192.0.2.1 ip daddr 192.0.2.2 udp dport 7947 drop", "UDP 7947 from host1 to host2 is lost",
@@ -405,7 +405,7 @@ BY_OWN_RULES = {
         "delete that rule", ("host1", "nft list ruleset; .*", "-j CT --notrack")
     ),
     "peer's address on a network": added("host2", "ip route add 192.0.2.1 dev {bridge}", "looks forged", "ping host2").says(
-        "used twice", ("host2", "ip address; .*", "192.0.2.1 dev {bridge}")
+        "that is used twice", ("host2", "ip address; .*", "192.0.2.1 dev {bridge}")
     ),
 }  # fmt: skip
 """Faults that make one of meshd's own rules drop the probes. test_lab_advice.py has more."""

@@ -77,21 +77,27 @@ def resolves(site, container="web"):
 CASES = {
     "dead resolver, repaired": (FIRST, Case(CUT, WWW, f"{FIRST}, and no answer comes back", f"repair {FIRST}", MEND, MEND)),
     "dead resolver, replaced": (CLOSED, Case(
-        "", WWW, f"{CLOSED}, and no answer comes back", r"\[dns\] upstream",
+        "", WWW, f"{CLOSED}, and no answer comes back", r"or list others as \[dns\] upstream",
         lines(UPSTREAM.replace("{0}", "{config}"), RESTART), NO_UPSTREAM,
     )),
     "one silent domain": (FIRST, Case(
-        "", "trace web silent.example", f"cause is unknown.*{FIRST}, which answers other queries", "on (host1): (dig .*)",
+        "", "trace web silent.example", f"cause is unknown.*{FIRST}, which answers other queries", "test that resolver on (host1): (dig .*)",
         "{0}: {1} +time=1", shows="timed out",
     )),
     "one failing domain": (FIRST, Case(
-        "", "trace web code-2.example", f"cause is unknown.*{FIRST}, which answers other queries", "on (host1): (dig .*)", "{0}: {1}",
+        "", "trace web code-2.example", f"cause is unknown.*{FIRST}, which answers other queries", "test that resolver on (host1): (dig .*)", "{0}: {1}",
         shows="status: SERVFAIL",
     )),
     "wrong name": (FIRST, Case("", "trace web code-3.example", "does not know the name", "check the name", "")),
     "own resolver": (FIRST, Case(
-        "web: echo nameserver 192.0.2.254 >{resolv_conf}", WWW, "while meshd's name server .* answers it", "put `(.*)` first in web's",
+        "web: echo nameserver 192.0.2.254 >{resolv_conf}", WWW, "while meshd's name server .* answers it",
+        "put `(nameserver .*)` first in (web)'s /etc/resolv.conf .*; meshd redirects only queries for the host's own",
         "web: echo {0} >{resolv_conf}",
+    )),
+    "own resolver and an unknown cluster name": (FIRST, Case(
+        "web: echo nameserver 192.0.2.254 >{resolv_conf}", "trace web nobody.blue.mesh.internal", "the cause is unknown",
+        "test that resolver on (host1): (dig .*)", "{0}: {1} +time=1", shows="192.0.2.254#53: connection refused",
+        repair=f"web: echo nameserver {MESHD} >{{resolv_conf}}",
     )),
     "internal network": (FIRST, Case(
         lines(

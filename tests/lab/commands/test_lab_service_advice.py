@@ -167,12 +167,17 @@ def alone(flags):
 
 BLUE_TOO = "host1: meshctl attach blue --netns {spare_ns} --name spare"
 NETWORKS = {
-    "separate networks": Case(alone("")[0], "trace spare near", "do not reach each other", "attach spare to blue too", BLUE_TOO, alone("")[1]),
+    "separate networks": Case(alone("")[0], "trace spare near", "do not reach each other", "attach (spare) to (blue) too, or", BLUE_TOO, alone("")[1]),
+    "separate networks, published": Case(
+        alone("")[0], "trace near spare --port 80", "do not reach each other", "or publish a port of (spare)",
+        lines("host1: meshctl detach red --netns {spare_ns}", "host1: meshctl attach red --netns {spare_ns} --name spare --publish 8093:80"),
+        alone("")[1], flows="near 192.0.2.1 --port 8093",
+    ),
     "internal": Case(
-        alone("--internal")[0], "trace spare 192.0.2.254", "is internal", "attach spare to another network", BLUE_TOO, alone("")[1]
+        alone("--internal")[0], "trace spare 192.0.2.254", "is internal", "attach (spare) to another network", BLUE_TOO, alone("")[1]
     ),
     "no IPv6": Case(
-        alone("")[0], "trace spare 2001:db8::fe", "has no IPv6 address", "to a network with an IPv6 subnet", BLUE_TOO, alone("")[1]
+        alone("")[0], "trace spare 2001:db8::fe", "has no IPv6 address", "to a network with an IPv(6) subnet", BLUE_TOO, alone("")[1]
     ),
     "isolated ports": Case(
         lines(alone("-d bridge --opt isolate-ports=yes")[0], "host1: meshctl attach red --netns {near_ns} --name near"), "trace spare near",
