@@ -5,17 +5,18 @@ import re
 from pathlib import Path
 
 import meshd.diagnose
-import tests.lab.commands.breakages
 from meshd.diagnose import ownrules
 from tests.lab.commands.breakages import BREAKAGES, REMEDIES, WARNINGS
 
 ONLY_SHOW = ("tc -s qdisc show dev", "ping -c 3", "df", "dig")
 NEED_A_RUNTIME = ("docker unpause", "podman unpause")  # executed in tests/real
-ADVISING = ("causes", "journey", "outside", "path")
-"""The modules whose advice in words is checked, besides the table in ownrules.py."""
-NOT_FOLLOWED = ("look at what is between the hosts",)
-"""Advice for a host that answers queries but lacks a record. Hosts that can be queried also sync their records."""
-REMEDY_AT = {"Step": 4, "last_seen": 2}  # the position of the remedy among a call's arguments
+TESTS = Path(__file__).parents[2]
+MODULES = sorted(Path(meshd.diagnose.__file__).parent.glob("*.py"))
+REMEDY_AT = {
+    "Step": 4, "Verdict": 2, "Silence": 1, "last_seen": 2, "wrong": 1, "_wrong": 3, "unless_unheard": 2,
+    "BadRequest": 1, "Conflict": 1, "NotFound": 1,
+}  # fmt: skip
+"""The position of the advice among a call's arguments."""
 
 
 def fixed_words(function, nodes):
@@ -40,7 +41,7 @@ def fixed_words(function, nodes):
 
 def commands():
     """Yield the place and the literal words of each call that builds a command."""
-    for file in sorted(Path(meshd.diagnose.__file__).parent.glob("*.py")):
+    for file in MODULES:
         functions = (
             each for each in ast.walk(ast.parse(file.read_text())) if isinstance(each, ast.FunctionDef)
         )
@@ -78,36 +79,71 @@ def texts(node):
             yield from texts(each)
 
 
+def advice_in(function):
+    """Yield the expressions that a function uses as advice, except for hints that merely accompany a command."""
+    found, names = [], {"remedy", "how", "advice"}
+    for each in ast.walk(function):
+        if isinstance(each, ast.Call):
+            found += each.args[REMEDY_AT.get(ast.unparse(each.func), len(each.args)) :][:1]
+            wanted = ("remedy", "hint") if len(each.args) <= 2 else ("remedy",)
+            found += [keyword.value for keyword in each.keywords if keyword.arg in wanted]
+        elif isinstance(each, ast.Return) and ast.unparse(function.returns).startswith("tuple[str, str]"):
+            found += getattr(each.value, "elts", ())[1:]  # a finding and its remedy
+    names |= {each.id for each in found if isinstance(each, ast.Name)}
+    yield from found
+    for each in ast.walk(function):
+        if isinstance(each, ast.Assign | ast.AugAssign):
+            target = each.targets[0] if isinstance(each, ast.Assign) else each.target
+            pairs = zip(*(getattr(side, "elts", [side]) for side in (target, each.value)), strict=False)
+            yield from (value for name, value in pairs if ast.unparse(name) in names)
+
+
 def advice():
-    """Yield the place and the text of all advice, except for hints that merely accompany a command."""
-    yield from (("ownrules.py", remedy) for *_, remedy in ownrules.REASONS)
-    for module in ADVISING:
-        tree = ast.parse(Path(meshd.diagnose.__file__).with_name(f"{module}.py").read_text())
-        for function in (each for each in ast.walk(tree) if isinstance(each, ast.FunctionDef)):
-            found, names = [], {"remedy", "how"}
-            for call in (each for each in ast.walk(function) if isinstance(each, ast.Call)):
-                found += call.args[REMEDY_AT.get(ast.unparse(call.func), len(call.args)) :][:1]
-                wanted = ("remedy", "hint") if len(call.args) <= 2 else ("remedy",)
-                found += [each.value for each in call.keywords if each.arg in wanted]
-            names |= {each.id for each in found if isinstance(each, ast.Name)}
-            for each in ast.walk(function):
-                if isinstance(each, ast.Assign | ast.AugAssign):
-                    target = each.targets[0] if isinstance(each, ast.Assign) else each.target
-                    found += [each.value] * (ast.unparse(target) in names)
-            yield from ((f"{module}.py:{each.lineno}", text) for each in found for text in texts(each))
+    """Yield the place and the text of all advice."""
+    yield from (("ownrules.py", remedy) for *_, remedy in (*ownrules.REASONS, ownrules.UNKNOWN))
+    for file in MODULES:
+        for function in ast.walk(ast.parse(file.read_text())):
+            if isinstance(function, ast.FunctionDef | ast.AsyncFunctionDef):
+                for each in advice_in(function):
+                    yield from ((f"{file.name}:{each.lineno}", text) for text in texts(each))
 
 
 def followed():
-    """Yield the words of the advice that lab tests follow: in the tables, and in calls of site.advised."""
+    """Yield the words of the advice that tests follow: in the tables of faults, and in calls of ``advised``."""
     yield from (case.advice for case in (BREAKAGES | WARNINGS).values() if case.advice)
-    for file in Path(tests.lab.commands.breakages.__file__).parent.glob("test_*.py"):
-        for call in ast.walk(ast.parse(file.read_text())):
-            if isinstance(call, ast.Call) and ast.unparse(call.func) == "advised":
+    for file in (*TESTS.glob("lab/**/test_*.py"), *TESTS.glob("real/test_*.py")):
+        source = file.read_text()
+        for call in (
+            ast.walk(ast.parse(source)) if re.search("advised|tracecases|case.advice", source) else ()
+        ):
+            name = ast.unparse(call.func) if isinstance(call, ast.Call) else ""
+            if name == "advised":
                 yield from texts(call.args[1])
+            elif name == "Case":  # the pattern for the advice is the field `remedy` or `advice`
+                for pattern in call.args[3 if "tracecases" in source else 2 :][:1]:
+                    yield from (part for text in texts(pattern) for part in literals(text))
 
 
-def test_each_piece_of_advice_in_the_source_is_followed_by_a_lab_test():
-    quoted = {*followed(), *NOT_FOLLOWED}
-    worded = {(place, text) for place, text in advice() if len(re.findall(r"[a-z]+", text)) > 1}
-    assert len(worded) > 50
-    assert not sorted((place, text) for place, text in worded if not any(each in text for each in quoted))
+def literals(pattern):
+    """Split a regular expression at its groups, wildcards, placeholders and host names."""
+    parts = re.split(r"(?<!\\)[(|)^$]|\.\*\??|{}|host\d", pattern)
+    return [each.replace("\\", "") for each in parts]
+
+
+def count_words(text):
+    return len(re.findall(r"[A-Za-z]+", text))
+
+
+def identifies(quote, text):
+    """Return whether a test's quote stands for this advice. A word or two may occur in any advice."""
+    return quote in text and (count_words(quote) > 2 or 2 * len(quote) > len(text))
+
+
+def test_each_piece_of_advice_in_the_source_is_followed_by_a_test():
+    quoted = {*followed()}
+    worded = {(place, text) for place, text in advice() if count_words(text) > 1}
+    assert len(worded) > 100
+    missing = [
+        f"{place}: {text}" for place, text in worded if not any(identifies(each, text) for each in quoted)
+    ]
+    assert not missing, "\n".join(sorted(missing))
