@@ -1,12 +1,13 @@
-"""Reading the warnings of `meshctl status` on a lab host, and running the commands that they print."""
+"""Reads the advice that `status` and `doctor` print on a lab's hosts, and follows it."""
 
 import re
 import shutil
-from contextlib import closing
+from contextlib import closing, contextmanager
 
 from meshctl.lab.cluster import Lab
 from meshctl.lab.host import Host, wait_for
 from meshctl.lab.ping import ping
+from tests.lab.commands.site import Site
 from tests.lab.labtools import Attached
 from tests.support.sockets import Server
 
@@ -51,15 +52,6 @@ def _warned(host: Host, pattern: str) -> bool:
     return any(re.search(pattern, line) for line in host.status()["health"])
 
 
-def printed(host: Host, pattern: str) -> str:
-    """Wait for a warning that matches, and return the pattern's last group as `meshctl status` prints it."""
-    wait_for(f"{host.name} warns: {pattern}", NOTICED_S, lambda: _warned(host, pattern))
-    output = host.meshctl("status").stdout
-    found = re.search(pattern, output)
-    assert found, output
-    return found[found.lastindex or 0]
-
-
 def ends(host: Host, pattern: str = "", seconds: float = NOTICED_S) -> None:
     """Wait until no warning matches. By default, wait until there is no warning at all."""
     try:
@@ -75,19 +67,79 @@ def flows(source: Attached, destination: Attached) -> None:
     )
 
 
-def run(host: Host, line: str) -> str:
-    """Run a command line and return its output. A lab has no systemd, so the lab starts and stops meshd."""
+@contextmanager
+def new_site(folder, hosts=2):
+    """Bring up a lab with a site, for a test that changes the hosts for good."""
+    lab = Lab.up(hosts, folder / "lab")
+    try:
+        site = Site(lab)
+        wait_for("the path works", NOTICED_S, lambda: site.flows("web db"))
+        yield site
+    finally:
+        lab.down()
+
+
+def run(host, line):
+    """Run a shell line on a host and return its output. The lab does what `systemctl VERB meshd` would."""
     output = ""
-    for command in line.split("; "):
-        if unit := re.fullmatch("systemctl (stop|start|restart) meshd", command):
-            if unit[1] != "start":
-                host.stop()
-            if unit[1] != "stop":
-                host.start()
-            continue
-        done = host.run("sh", "-c", command, timeout=300)
-        # On a lab host, state_dir is a mount point, which rm can only empty.
-        emptied = done.stderr == "rm: cannot remove '/var/lib/meshd': Device or resource busy\n"
-        assert not done.returncode or emptied, f"{command}: {done.stdout}{done.stderr}"
-        output += done.stdout
+    for number, part in enumerate(re.split(r"(?:^|; )systemctl (\w+) meshd(?:; |$)", line)):
+        if number % 2:
+            for step in {"stop": [host.stop], "start": [host.start], "restart": [host.stop, host.start]}[
+                part
+            ]:
+                step()
+        elif part:
+            done = host.run("sh", "-ec", part, timeout=300)
+            # A lab host's state directory is a mount point, which `rm -r` can only empty.
+            emptied = re.fullmatch(r"rm: .*/var/lib/meshd.: Device or resource busy\n", done.stderr)
+            assert emptied or not done.returncode, f"{part}: {done.stdout}{done.stderr}"
+            output += done.stdout
     return output
+
+
+def shown(host, line):
+    """Return the output of a command that inspects, and so may fail when it finds a fault."""
+    return host.run("sh", "-c", line).stdout
+
+
+def findings(host, says):
+    return [
+        each
+        for each in host.get("doctor")
+        if each["state"] in ("warn", "fail") and re.search(says, each["detail"])
+    ]
+
+
+def found(host, says):
+    """Wait until `meshctl doctor` reports a problem that matches, and return the finding."""
+    seen = []
+    wait_for(f"doctor says {says}", NOTICED_S, lambda: seen.extend(findings(host, says)) or seen)
+    return seen[0]
+
+
+def printed(host, pattern, seconds=NOTICED_S):
+    """Wait until `meshctl status` prints a line that matches, and return the match, or its group or groups."""
+    match = _status(host, lambda text: re.search(pattern, text), seconds)
+    return match.groups() if match.re.groups > 1 else match[match.re.groups]
+
+
+def all_is_well(site, *hosts):
+    """Wait until traffic flows, and `status` has no warning on these hosts (by default, on all that run)."""
+    wait_for("traffic flows", NOTICED_S, lambda: site.flows("web db"))
+    for host in hosts or [each for each in site.lab.hosts if each.alive]:
+        _status(host, lambda text: text.startswith("all is well"), 2 * NOTICED_S)
+
+
+def _status(host, test, seconds):
+    texts = []
+
+    def passes():
+        texts.append(host.meshctl("status").stdout)
+        return test(texts[-1])
+
+    try:
+        wait_for(f"status on {host.name}", seconds, passes, poll_max_s=3)
+    except Exception as error:
+        error.add_note("".join(texts[-1:]))
+        raise
+    return test(texts[-1])

@@ -9,8 +9,8 @@ import pytest
 from meshctl.lab import wires
 from meshctl.lab.cluster import Lab
 from meshctl.lab.host import Host, wait_for
-from tests.lab.commands.advice import printed, run
 from tests.lab.labtools import Attached, no_ping_is_lost, released_package
+from tests.support.advice import printed, run
 
 PINGS = 50
 

@@ -9,9 +9,9 @@ import pytest
 
 from meshctl.lab.cluster import Lab
 from meshctl.lab.host import Host, wait_for
-from tests.lab.commands.advice import printed, run
 from tests.lab.keytools import MEET_S, alive, plug, primary, says, set_up_anew, together
 from tests.lab.labtools import Attached, no_ping_is_lost, reinstall
+from tests.support.advice import printed, run
 
 pytestmark = pytest.mark.long
 

@@ -15,10 +15,10 @@ from meshctl.lab.host import wait_for
 from meshd import __version__
 from meshd.config import SOLITUDE_TOLD_S
 from tests.lab import nat
-from tests.lab.commands.advice import NOTICED_S, all_is_well, findings, found, new_site, printed, run, shown
 from tests.lab.commands.breakages import iptables, nft
 from tests.lab.keytools import plug, set_up_anew
 from tests.lab.labtools import released_package
+from tests.support.advice import NOTICED_S, all_is_well, findings, found, new_site, printed, run, shown
 from tests.support.sockets import socket_in
 
 pytestmark = pytest.mark.long
