@@ -213,7 +213,7 @@ async def ping(cluster: Cluster, request: PingRequest) -> Verdict:
         endpoint = _only(cluster, request.to, await _meant(cluster, request.to))
         hosts = {cluster.endpoints[endpoint].host}
     if len(hosts) > 1:
-        raise Conflict(f"{request.to} means {len(hosts)} hosts", "give the id: meshctl members")
+        raise Conflict(f"{request.to} means {len(hosts)} hosts", "give the id: meshctl members -o wide")
     (host,) = hosts
     if host == cluster.me and endpoint is None:
         raise BadRequest(f"{request.to} is this host itself", "name another host, or an endpoint")
