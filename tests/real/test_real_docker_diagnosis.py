@@ -106,11 +106,11 @@ BROKEN = {
     ),
     "dnsmasq with a dead upstream": Case(
         (*BOTH, DNSMASQ.format(CLOSED), RESOLV_CONF.format("127.0.0.1")), f"127.0.0.1 forwards the query to {CLOSED}",
-        r"put `nameserver (\S+)` first", (RESOLV_CONF.format("{printed}"),), to=FULL_NAME,
+        r"put `nameserver (\S+)` first in .*'s /etc/resolv.conf", (RESOLV_CONF.format("{printed}"),), to=FULL_NAME,
     ),
     "the host's stub resolver in resolv.conf": Case(
         (*BOTH, RESOLV_CONF.format("127.0.0.53")), "nothing listens at its resolver 127.0.0.53",
-        r"put `nameserver (\S+)` first", (RESOLV_CONF.format("{printed}"),), to=FULL_NAME,
+        r"put `nameserver (\S+)` first in .*'s /etc/resolv.conf", (RESOLV_CONF.format("{printed}"),), to=FULL_NAME,
     ),
     "NAT rules flushed": Case(
         (*BOTH, "app: iptables -t nat -F"), "has flushed the NAT rules",
@@ -341,7 +341,10 @@ def test_the_hint_for_a_removed_endpoint_leads_to_its_container(site, name):
         done = host.meshctl("trace", "app", "web", "--port", "8000")
         found = re.search(hint, done.stderr)
         return (
-            found and done.returncode == EXIT_FAILED and status in site.engines[where].well(*found[1].split())
+            found
+            and advised({"remedy": done.stderr}, "and start or attach it again")
+            and done.returncode == EXIT_FAILED
+            and status in site.engines[where].well(*found[1].split())
         )
 
     with site.set_up(case):

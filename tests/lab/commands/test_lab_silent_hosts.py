@@ -89,9 +89,8 @@ def test_a_frozen_daemon_is_not_taken_for_a_network_fault(site, command, waiting
         found = diagnosis(site, command)
         (step,) = (each for each in found["steps"] if each["step"] == "daemon")
         assert "frozen" in (step["detail"] if found["ok"] else found["verdict"]), found
-        status, restart = re.search(
-            "on host2: (meshctl status); if that hangs, (.*)", found["remedy"]
-        ).groups()
+        remedy = advised(found, "; if that hangs, ")
+        status, restart = re.search("on host2: (meshctl status); if that hangs, (.*)", remedy).groups()
         assert "did not answer" in run(site, f"host2: {status}", check=False)
         two.kill()  # as systemd does when a daemon ignores SIGTERM
         run(site, f"host2: {restart}")

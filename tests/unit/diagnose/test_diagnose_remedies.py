@@ -17,6 +17,7 @@ REMEDY_AT = {
     "BadRequest": 1, "Conflict": 1, "NotFound": 1,
 }  # fmt: skip
 """The position of the advice among a call's arguments."""
+ADVISES = "Advise|Return (a hint|the advice)"  # starts the docstring of a function that returns advice
 
 
 def fixed_words(function, nodes):
@@ -89,6 +90,9 @@ def advice_in(function):
             found += [keyword.value for keyword in each.keywords if keyword.arg in wanted]
         elif isinstance(each, ast.Return) and ast.unparse(function.returns).startswith("tuple[str, str]"):
             found += getattr(each.value, "elts", ())[1:]  # a finding and its remedy
+        elif isinstance(each, ast.Return) and re.match(ADVISES, ast.get_docstring(function) or ""):
+            found.append(each.value)
+    found += [value for each in found if isinstance(each, ast.BoolOp) for value in each.values]
     names |= {each.id for each in found if isinstance(each, ast.Name)}
     yield from found
     for each in ast.walk(function):
