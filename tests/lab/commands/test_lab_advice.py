@@ -346,9 +346,12 @@ def test_a_container_with_two_networks_is_traced_from_the_one_with_the_default_r
     try:
         flows(site, "first 192.0.2.254")  # also resolves that network's gateway
         site.run("first: ip rule add pref 1 lookup main", check=True)  # overrides routing by source address
-        found = failed(site, "second 192.0.2.254", "not via blue's gateway")
-        advised(found, "trace from the container's endpoint on that interface")
-        assert site.trace("first 192.0.2.254")["ok"]
+        assert site.trace("second 192.0.2.254")["ok"]  # applications send from first's address
+        with site.broken(nft("host1", "ip", "forward", "ip daddr 192.0.2.254 drop", "")):
+            found = failed(site, "second 192.0.2.254", "not via blue's gateway")
+            advised(found, "trace from the container's endpoint on that interface")
+            execute(site, failed(site, "first 192.0.2.254", "host1 drops"))
+            flows(site, "first 192.0.2.254")
     finally:
         site.host.json("detach", "blue", "--netns", made.path)
 
