@@ -14,7 +14,7 @@ from realdocker import DOCKER, IMAGE, Engine
 
 from meshctl.errors import EXIT_FAILED
 from meshctl.lab.host import SETTLE_S, wait_for
-from tests.lab.commands.site import advised
+from tests.lab.advice.site import advised
 from tests.lab.dnssite import CLOSED, FIRST, site_on, use_resolv_conf
 
 pytestmark = pytest.mark.long

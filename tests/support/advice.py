@@ -7,7 +7,7 @@ from contextlib import closing, contextmanager
 from meshctl.lab.cluster import Lab
 from meshctl.lab.host import Host, wait_for
 from meshctl.lab.ping import ping
-from tests.lab.commands.site import Site
+from tests.lab.advice.site import Site
 from tests.lab.labtools import Attached
 from tests.support.sockets import Server
 

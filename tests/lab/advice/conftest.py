@@ -1,4 +1,4 @@
-"""These tests raise alarms, follow the advice that `meshctl status` prints, and see traffic flow again."""
+"""These tests cause faults, follow the advice that `meshctl` prints, and see traffic flow again."""
 
 from contextlib import ExitStack
 

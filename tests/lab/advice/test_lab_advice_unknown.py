@@ -8,9 +8,9 @@ import pytest
 
 from meshctl.lab.host import wait_for
 from meshd.monitor.frames import ETHER_TYPE
-from tests.lab.commands.breakages import nft
-from tests.lab.commands.site import Site, advised
-from tests.lab.commands.tracecases import NOTICED_S, run
+from tests.lab.advice.breakages import nft
+from tests.lab.advice.site import Site, advised
+from tests.lab.advice.tracecases import NOTICED_S, run
 
 pytestmark = pytest.mark.long
 

@@ -7,8 +7,8 @@ import pytest
 
 from meshctl.lab.host import wait_for
 from tests.lab import dnssite
-from tests.lab.commands.breakages import added, nft
-from tests.lab.commands.site import Site
+from tests.lab.advice.breakages import added, nft
+from tests.lab.advice.site import Site
 
 pytestmark = pytest.mark.long
 

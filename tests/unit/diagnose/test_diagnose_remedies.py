@@ -6,7 +6,7 @@ from pathlib import Path
 
 import meshd.diagnose
 from meshd.diagnose import ownrules
-from tests.lab.commands.breakages import BREAKAGES, REMEDIES, WARNINGS
+from tests.lab.advice.breakages import BREAKAGES, REMEDIES, WARNINGS
 
 ONLY_SHOW = ("tc -s qdisc show dev", "ping -c 3", "df", "dig")
 NEED_A_RUNTIME = ("docker unpause", "podman unpause")  # executed in tests/real

@@ -10,8 +10,8 @@ import pytest
 from meshctl.lab.host import wait_for
 from meshctl.lab.ping import ping
 from tests.lab import dnssite, wireguard
-from tests.lab.commands.breakages import BREAKAGES, REMEDIES, WARNINGS, iptables, nft, restored
-from tests.lab.commands.site import Site, advised
+from tests.lab.advice.breakages import BREAKAGES, REMEDIES, WARNINGS, iptables, nft, restored
+from tests.lab.advice.site import Site, advised
 from tests.lab.labtools import long_except
 from tests.support.alerts import page
 

@@ -15,7 +15,7 @@ from meshctl.lab.host import wait_for
 from meshd import __version__
 from meshd.config import SOLITUDE_TOLD_S
 from tests.lab import nat
-from tests.lab.commands.breakages import iptables, nft
+from tests.lab.advice.breakages import iptables, nft
 from tests.lab.keytools import plug, set_up_anew
 from tests.lab.labtools import released_package
 from tests.support.advice import NOTICED_S, all_is_well, findings, found, new_site, printed, run, shown

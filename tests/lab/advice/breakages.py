@@ -408,7 +408,7 @@ BY_OWN_RULES = {
         "that is used twice", ("host2", "ip address; .*", "192.0.2.1 dev {bridge}")
     ),
 }  # fmt: skip
-"""Faults that make one of meshd's own rules drop the probes. test_lab_advice.py has more."""
+"""Faults that make one of meshd's own rules drop the probes. test_lab_advice_trace.py has more."""
 
 BREAKAGES = IN_CONTAINERS | ON_HOSTS | BETWEEN_HOSTS | BY_OWN_RULES
 

@@ -9,8 +9,8 @@ import pytest
 from meshctl.lab.host import wait_for
 from meshd.plan.names import NAME_PORT
 from tests.lab import dnssite
-from tests.lab.commands.site import Site
-from tests.lab.commands.tracecases import NOTICED_S, Case, diagnosis, follow, lines, rule, run
+from tests.lab.advice.site import Site
+from tests.lab.advice.tracecases import NOTICED_S, Case, diagnosis, follow, lines, rule, run
 from tests.lab.dnssite import ANSWERS, CLOSED, FIRST, SECOND
 
 pytestmark = pytest.mark.long

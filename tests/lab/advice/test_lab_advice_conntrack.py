@@ -9,7 +9,7 @@ import pytest
 
 from meshctl.lab.cluster import Lab
 from meshctl.lab.host import wait_for
-from tests.lab.commands.site import Site
+from tests.lab.advice.site import Site
 
 LIMIT = Path("/proc/sys/net/netfilter/nf_conntrack_max")
 FILL = """

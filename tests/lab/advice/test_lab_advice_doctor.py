@@ -13,8 +13,8 @@ from meshctl.lab.cluster import Lab
 from meshctl.lab.host import wait_for
 from meshctl.lab.ping import ping
 from tests.lab import wireguard
-from tests.lab.commands.breakages import nft
-from tests.lab.commands.site import Site, advised
+from tests.lab.advice.breakages import nft
+from tests.lab.advice.site import Site, advised
 from tests.lab.labtools import reinstall
 from tests.support.advice import NOTICED_S, findings, new_site, printed, run, shown
 from tests.support.sockets import socket_in

@@ -1,6 +1,6 @@
 """The advice for forward chains that meshd cannot edit is followed, and containers reach the outside again.
 
-test_lab_remedies.py covers iptables-legacy for IPv4, and tests/real/test_real_firewalls.py covers firewalld.
+test_lab_advice_doctor.py covers iptables-legacy for IPv4, and tests/real/test_real_firewalls.py covers firewalld.
 """
 
 import re
@@ -10,7 +10,7 @@ import pytest
 
 from meshctl.lab import wires
 from meshctl.lab.host import wait_for
-from tests.lab.commands.site import Site
+from tests.lab.advice.site import Site
 
 pytestmark = [pytest.mark.long, pytest.mark.remedy("forward-chain")]
 

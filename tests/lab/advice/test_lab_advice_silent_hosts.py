@@ -9,8 +9,8 @@ import pytest
 
 from meshctl.lab.host import wait_for
 from tests.lab import dnssite
-from tests.lab.commands.site import Site, advised
-from tests.lab.commands.tracecases import NOTICED_S, Case, diagnosis, follow, lines, rule, run
+from tests.lab.advice.site import Site, advised
+from tests.lab.advice.tracecases import NOTICED_S, Case, diagnosis, follow, lines, rule, run
 from tests.lab.labtools import released_package
 
 pytestmark = pytest.mark.long

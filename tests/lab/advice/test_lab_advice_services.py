@@ -9,8 +9,8 @@ from contextlib import ExitStack
 import pytest
 
 from meshctl.lab.host import wait_for
-from tests.lab.commands.site import Site
-from tests.lab.commands.tracecases import NOTICED_S, Case, diagnosis, follow, lines, rule, run
+from tests.lab.advice.site import Site
+from tests.lab.advice.tracecases import NOTICED_S, Case, diagnosis, follow, lines, rule, run
 
 pytestmark = pytest.mark.long
 

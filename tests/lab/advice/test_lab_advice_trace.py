@@ -14,7 +14,7 @@ from meshctl.lab.cluster import Lab
 from meshctl.lab.host import wait_for
 from meshctl.lab.ping import ping
 from tests.lab import wireguard
-from tests.lab.commands.breakages import (
+from tests.lab.advice.breakages import (
     DEAD_VPN,
     FAR,
     PORT,
@@ -25,7 +25,7 @@ from tests.lab.commands.breakages import (
     nft,
     sysctl,
 )
-from tests.lab.commands.site import Site, advised
+from tests.lab.advice.site import Site, advised
 from tests.lab.labtools import reinstall
 from tests.support.lab_lan import YARD
 
