@@ -82,9 +82,7 @@ def test_the_default_bridge_is_created_once_the_disk_has_space(operator):
     (host,) = operator.hosts(1)
     host.kill()
     reinstall(host)
-    host.configure(pools={"v4": ["10.8.0.0/24"]})
-    # The route keeps meshd from creating the network until the disk is full.
-    run(host, "ip route add 10.8.0.0/24 dev eth0")
+    host.configure(pools={"v4": ["192.0.2.0/24"]})  # puts off the creation until the disk is full
     run(host, "mount -t tmpfs -o size=100m,mode=700,uid=$(stat -c %u /var/lib/meshd) disk /var/lib/meshd")
     host.start()
     host.run("sh", "-c", "head -c 101M /dev/zero >/var/lib/meshd/ballast")
@@ -93,7 +91,8 @@ def test_the_default_bridge_is_created_once_the_disk_has_space(operator):
         ("network", "create", f"n{n}", "-d", "bridge", "--subnet", f"10.9.{n}.0/24") for n in range(100)
     )
     assert any(host.meshctl(*each).returncode for each in creations)
-    run(host, "ip route del 10.8.0.0/24")
+    host.configure(pools={"v4": ["10.8.0.0/16"]})
+    run(host, "systemctl restart meshd")
     folder = printed(host, r"no network bridge .* free space on, or repair, the file system of (\S+)")
     run(host, f"rm {folder}/ballast")
     ends(host, "no network bridge|No space left")
