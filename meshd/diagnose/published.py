@@ -28,7 +28,7 @@ EXAMINED_MAX = 3  # limit on the backends of a service that are examined
 UNEXPLAINED = ("port", "reply")  # diagnosis steps whose failure shows only a symptom, not its cause
 
 
-class _Publisher(NamedTuple):
+class Publisher(NamedTuple):
     """The endpoint or service that publishes a port."""
 
     name: str
@@ -53,12 +53,12 @@ async def diagnose(cluster: Cluster, request: TraceRequest) -> Verdict:
         or (failed is not None and failed.step not in UNEXPLAINED)
     ):
         return verdict
-    member = _member_at(cluster, address, source)
+    member = member_at(cluster, address, source)
     if member is None:
         return verdict
     host, client = member
     place = Place(cluster.host_name(host))
-    publisher, others = _publisher(cluster, host, address, port)
+    publisher, others = publisher_at(cluster, host, address, port)
     if publisher is None:
         listed = text_first(others, LISTED_MAX, str) if others else "none"
         detail = (
@@ -71,7 +71,7 @@ async def diagnose(cluster: Cluster, request: TraceRequest) -> Verdict:
     faults: list[Step] = []
     facts: Facts | Silence = Facts()
     if publisher is not None and publisher.service is not None and not publisher.endpoints:
-        faults.append(_no_backend(cluster, publisher.service, port))
+        faults.append(no_backend(cluster, publisher.service, port))
     elif reply is not None:  # without root on the source's host, there are no probes to watch
         containers = publisher.endpoints[: evidence.TRANSLATED_MAX] if publisher is not None else []
         ips = [trace.end_of(cluster, id_, len(ip_address(client).packed)).ip for id_ in containers]
@@ -83,15 +83,15 @@ async def diagnose(cluster: Cluster, request: TraceRequest) -> Verdict:
         what = f"connections from {source.name} to port {port}"
         seen = _arrivals(facts)
         if publisher is not None and seen.dropped.endswith("_policy") and client != source.ip:
-            faults += _denied(cluster, publisher, client)
-        faults += _host_faults(place, facts, what, port, published=publisher is not None)
+            faults += denied(cluster, publisher, client)
+        faults += host_faults(place, facts, what, port, published=publisher is not None)
         # A container that ignores its own host explains nothing if the probes never arrived at that host.
         if (
             publisher is not None
             and not faults
             and (reply is None or (seen.stages and "taken" not in seen.stages))
         ):
-            faults += await _container_faults(cluster, publisher, address, detail)
+            faults += await container_faults(cluster, publisher, address, detail)
 
     steps = [step for step in verdict.steps if step.state != "wrong" and step.step != journey.LOST]
     steps.insert(2, published)  # after the steps "from" and "to"
@@ -107,40 +107,42 @@ async def diagnose(cluster: Cluster, request: TraceRequest) -> Verdict:
     return Verdict(False, faults[0].detail, faults[0].remedy, [*steps, faults[0]])
 
 
-def _member_at(cluster: Cluster, address: str, source: End) -> tuple[HostId, str] | None:
+def addresses(cluster: Cluster, host: HostId) -> list[str]:
+    """Return a host's tunnel address and gossip address, or two empty strings if the host is away."""
+    facts, member = cluster.hosts.get(host), cluster.members.get(host)
+    if facts is None or member is None or host in cluster.forgotten or str(member.state) in AWAY:
+        return ["", ""]
+    return [text_ip(facts.vtep), member.address.host]
+
+
+def member_at(cluster: Cluster, address: str, source: End) -> tuple[HostId, str] | None:
     """Return the cluster host that has ``address``, and the source address that the probes have there.
 
     The source address is the one after masquerading. Returns None if the probes cannot be traced on any host.
     """
-
-    def addresses(host: HostId) -> list[str]:
-        facts, member = cluster.hosts.get(host), cluster.members.get(host)
-        if facts is None or member is None or host in cluster.forgotten or str(member.state) in AWAY:
-            return ["", ""]
-        return [text_ip(facts.vtep), member.address.host]
-
     own, endpoint = bytes.fromhex(source.host), cluster.endpoints.get(bytes.fromhex(source.id))
     network = cluster.networks.get(endpoint.network) if endpoint is not None else None
-    found = [host for host in cluster.members if address in addresses(host)]
+    found = [host for host in cluster.members if address in addresses(cluster, host)]
     if network is None or len(found) != 1:
         return None
     if found == [own] and network.driver not in BRIDGED_DRIVERS:
         return None
+    kind = addresses(cluster, found[0]).index(address)
     masqueraded = network.driver in BRIDGED_DRIVERS and found != [own]
-    client = addresses(own)[addresses(found[0]).index(address)] if masqueraded else source.ip
+    client = addresses(cluster, own)[kind] if masqueraded else source.ip
     return (found[0], client) if client and (":" in client) == (":" in address) else None
 
 
 def endpoints_at(cluster: Cluster, source: End, address: str, port: int) -> list[EndpointId]:
     """Return the endpoints to which a host forwards ``source``'s connections to its address and TCP port."""
-    member = _member_at(cluster, address, source) if address and port else None
-    publisher = _publisher(cluster, member[0], address, port)[0] if member is not None else None
+    member = member_at(cluster, address, source) if address and port else None
+    publisher = publisher_at(cluster, member[0], address, port)[0] if member is not None else None
     return publisher.endpoints if publisher is not None else []
 
 
-def _publisher(
+def publisher_at(
     cluster: Cluster, host: HostId, address: str, port: int
-) -> tuple[_Publisher | None, list[str]]:
+) -> tuple[Publisher | None, list[str]]:
     """Find the endpoint or service that publishes a TCP port, and list all published ports of ``host``."""
     ip = ip_address(address)
     wanted = Publication(ip.version, ip.packed, port, port, 1, socket.IPPROTO_TCP)
@@ -151,7 +153,7 @@ def _publisher(
                 name = trace.end_of(cluster, id_).name
                 listed.append(f"{each} by {name}")
                 if each.clash(wanted) is not None:
-                    found = _Publisher(name, [id_], each.inner + port - each.first)
+                    found = Publisher(name, [id_], each.inner + port - each.first)
     table = cluster.part(ServiceTable)
     for id_, service in table.items():
         targets = {each.port: each.target for each in spec.port_maps(service.ports) if each.protocol == "tcp"}
@@ -161,11 +163,11 @@ def _publisher(
             matches = (mapping.port, mapping.protocol) == (port, "tcp") and mapping.target in targets
             if found is None and matches and any(len(each) == len(ip.packed) for each in service.ips):
                 active = [each.id for each in table.backends(id_) if each.active]
-                found = _Publisher(name, active, targets[mapping.target], service)
+                found = Publisher(name, active, targets[mapping.target], service)
     return found, sorted(listed)
 
 
-def _no_backend(cluster: Cluster, service: Service, port: int) -> Step:
+def no_backend(cluster: Cluster, service: Service, port: int) -> Step:
     """Report that a service which publishes ``port`` has no backend to forward connections to."""
     what = f"service {service.name} publishes port {port}, but has no backend that is ready"
     if cluster.part(ServiceTable).backends(service_id(service.network, service.name)):
@@ -174,7 +176,7 @@ def _no_backend(cluster: Cluster, service: Service, port: int) -> Step:
     return backends.missing(cluster, service, what)
 
 
-def _denied(cluster: Cluster, publisher: _Publisher, client: str) -> Iterator[Step]:
+def denied(cluster: Cluster, publisher: Publisher, client: str) -> Iterator[Step]:
     """Report that the network policy keeps the address ``client`` from an endpoint's published port."""
     if publisher.service is None and (endpoint := cluster.endpoints.get(publisher.endpoints[0])) is not None:
         ip = trace.end_of(cluster, publisher.endpoints[0], len(ip_address(client).packed)).ip
@@ -187,7 +189,7 @@ def _arrivals(facts: Facts) -> Seen:
     return facts.seen.get("out_bare", Seen())
 
 
-def _host_faults(place: Place, facts: Facts, what: str, port: int, *, published: bool) -> Iterator[Step]:
+def host_faults(place: Place, facts: Facts, what: str, port: int, *, published: bool) -> Iterator[Step]:
     """Report the firewall rule or setting that stops the probes on the target host."""
     seen, survey = _arrivals(facts), facts.survey or Survey()
     label = f"TCP port {port}"
@@ -208,9 +210,7 @@ def _host_faults(place: Place, facts: Facts, what: str, port: int, *, published:
         yield from causes.conntrack(place, survey)
 
 
-async def _container_faults(
-    cluster: Cluster, publisher: _Publisher, address: str, mapping: str
-) -> list[Step]:
+async def container_faults(cluster: Cluster, publisher: Publisher, address: str, mapping: str) -> list[Step]:
     """Ask the host of each container behind a published port to probe it. Return the first fault found."""
     for id_ in publisher.endpoints[:EXAMINED_MAX]:
         if id_ not in cluster.endpoints:
@@ -244,7 +244,7 @@ def _forwarded_by_others(place: Place, seen: Seen, symptom: str, port: int) -> I
 
 def _unexplained(
     cluster: Cluster,
-    publisher: _Publisher | None,
+    publisher: Publisher | None,
     published: Step,
     facts: Facts | Silence,
     symptom: str,

@@ -3,7 +3,7 @@
 import msgspec
 
 from meshd.bridges import keeper
-from meshd.diagnose import doctor, forwarder, lookup, paused, policy, trace
+from meshd.diagnose import clients, doctor, forwarder, lookup, paused, policy, trace
 from meshd.diagnose.facts import Verdict
 from meshd.hosts import paths
 from meshd.http.route import SWITCH, Call, Query, Route
@@ -64,7 +64,8 @@ async def _trace(call: Call, body: trace.TraceRequest) -> Verdict:
     if body.lookup is not None:
         diagnose = forwarder.diagnose if forwarder.is_local(body.target) else lookup.diagnose
         return await diagnose(call.cluster, body, body.lookup)
-    return await paused.review(call.cluster, body, await policy.diagnose(call.cluster, body))
+    verdict = await paused.review(call.cluster, body, await policy.diagnose(call.cluster, body))
+    return await clients.qualify(call.cluster, body, verdict)
 
 
 async def _ping(call: Call, body: trace.PingRequest) -> Verdict:
