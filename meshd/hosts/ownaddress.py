@@ -17,7 +17,7 @@ import trio
 from meshd import shell
 from meshd.alarms import Alarm, AlarmKind
 from meshd.config import COMPARE_REST, EVENT_SETTLE_S, RECONCILE_REST, UNDERLAY_CHECK_S, Settings
-from meshd.errors import ConfigError, KernelError, MeshdError
+from meshd.errors import ConfigError, KernelError, MeshdError, Unavailable
 from meshd.hosts.checksums import Offload
 from meshd.hosts.own_record import OwnRecord
 from meshd.hosts.seeds import Seeds
@@ -171,6 +171,9 @@ class OwnAddress:
             cluster.forwarding = await in_kernel_thread(cluster.kernel.forwarding)
         except KernelError as error:
             cluster.alarms.report(ALARM(f"cannot tell whether peers can reach this host: {error.what}"))
+            return
+        except Unavailable as error:  # the disk has failed, and has an alarm of its own with the advice
+            cluster.alarms.report(ALARM(f"cannot publish this host's address, MTU or routes: {error.what}"))
             return
         except MeshdError as error:
             if isinstance(error, ConfigError) and self._lost_at is None:

@@ -285,7 +285,7 @@ def failing(host, error):
             "peers cannot reach this host: no address; set one",
             [True] * 2,
         ),
-        (Unavailable("no disk"), "peers cannot reach this host: no disk", [False] * 2),
+        (Unavailable("no disk"), "cannot publish this host's address, MTU or routes: no disk", [False] * 2),
         (KernelError("no answer"), "cannot tell whether peers can reach this host: no answer", [False] * 2),
     ],
 )
