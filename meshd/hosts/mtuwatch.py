@@ -23,11 +23,15 @@ MEASURED_TRIES = 140
 MEASURED_EVERY_S = 0.05
 
 
-async def measure(cluster: Cluster, host: HostId) -> int:
-    """Measure the path MTU to a host. Return 0 if the host does not answer."""
+async def measure(cluster: Cluster, host: HostId, *, restart: bool = True) -> int:
+    """Measure the path MTU to a host. Return 0 if the host does not answer.
+
+    Without ``restart``, a measurement that is already running is awaited instead.
+    """
     node = cluster.node
-    node.measure_path(host, cluster.now())
-    cluster.gossip.pump()
+    if restart or not node.measuring(host):
+        node.measure_path(host, cluster.now())
+        cluster.gossip.pump()
     for _ in range(MEASURED_TRIES):
         if not node.measuring(host):
             break
@@ -37,7 +41,8 @@ async def measure(cluster: Cluster, host: HostId) -> int:
 
 async def narrowest(cluster: Cluster, body: bytes) -> int:
     """Measure the path to the host that asks, and return this host's smallest path MTU, or 0 if unknown."""
-    back = await measure(cluster, queries.read(body, bytes))
+    # A trace may be waiting for this path. After a restart, it would time out and report too low an MTU.
+    back = await measure(cluster, queries.read(body, bytes), restart=False)
     return min(filter(None, (back, *(path.mtu for path in cluster.node.paths.values()))), default=0)
 
 
