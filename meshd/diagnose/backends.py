@@ -16,7 +16,10 @@ def missing(cluster: Cluster, service: Service, symptom: str) -> Step:
     what = f"{symptom}: no endpoint on {network} has {wanted}"
     listing = shell.meshctl("endpoint", "ls", "-o", "wide", "--network", network)
     remedy = f"start a backend that has {wanted}; to list the endpoints: {listing}"
-    for endpoint in (cluster.endpoints[id_] for id_ in sorted(cluster.endpoints.on(service.network))):
+    endpoints = [cluster.endpoints[id_] for id_ in sorted(cluster.endpoints.on(service.network))]
+    if service.selector and any(each.ifname == labels.DOCKER_IFNAME for each in endpoints):
+        remedy = f"Docker labels need a prefix, as in {labels.docker_options(service.selector)}; {remedy}"
+    for endpoint in endpoints:
         present = endpoint.labels if service.selector else [*names_of(endpoint)]
         if similar := labels.mistyped(service.selector or [service.name], present):
             what += f", but {endpoint.name} has {'' if service.selector else 'the name '}{','.join(similar)}"

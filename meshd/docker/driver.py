@@ -52,7 +52,7 @@ two routes to one destination, so this route uses a /31.
 """
 
 # Prefix of the container's interface name. Docker appends a number, and does not tell the driver which.
-PREFIX = "eth"
+PREFIX = labels.DOCKER_IFNAME
 ENDPOINT_OPTIONS = ("name", "alias", "allow", f"{labels.OPTION_PREFIX}KEY")
 """The keys accepted in an endpoint's ``--driver-opt``."""
 

@@ -157,7 +157,7 @@ def _judgement(
     verdict, reason, remedy = worst.verdict, explain(worst), ""
     if verdict.dropped or verdict.audited:
         reason += _near_miss(
-            scene.policy, worst, (cluster.endpoints[each] for each in cluster.endpoints.on(id_))
+            scene.policy, worst, [cluster.endpoints[each] for each in cluster.endpoints.on(id_)]
         )
     if verdict.dropped and any(each.verdict.allowed for each in outcomes):
         reason += "; other flows between them are allowed"
@@ -177,7 +177,7 @@ def _judgement(
     )
 
 
-def _near_miss(policy: Policy, denied: Outcome, endpoints: Iterable[Endpoint]) -> str:
+def _near_miss(policy: Policy, denied: Outcome, endpoints: Sequence[Endpoint]) -> str:
     """Describe a rule that would allow a denied flow but for one selector, or return "" if there is none.
 
     The selector must resemble the endpoint's labels or name, or else match no endpoint at all.
@@ -215,5 +215,11 @@ def _near_miss(policy: Policy, denied: Outcome, endpoints: Iterable[Endpoint]) -
                 else f"{selector.value} matches no endpoint"
             )
             has = f", and {name} has {'' if selector.form is Form.LABELS else 'the name '}{','.join(similar)}"
+            in_docker = any(each.name == name and each.ifname == labels.DOCKER_IFNAME for each in endpoints)
+            if in_docker and not similar and selector.form is Form.LABELS:
+                options = labels.docker_options(selector.value.split(","))
+                why += (
+                    f"; if {name} should match, recreate it with {options} (Docker labels need that prefix)"
+                )
             return f"; rule {rule} would, but {why}{has if similar else ''}"
     return ""

@@ -20,6 +20,8 @@ TOTAL_MAX_CHARS = 2048
 # Docker and podman network options with this prefix set an endpoint label.
 OPTION_PREFIX = "label."
 CONTAINER_PREFIX = "meshd.label."  # container labels with this prefix become endpoint labels
+# The interface name in the record of a Docker endpoint. Docker appends a number, which meshd never learns.
+DOCKER_IFNAME = "eth"
 
 # Keys and values have no commas, spaces or "=", so a selector such as "app=web,tier=front" needs no quoting.
 _KEY = re.compile(r"[A-Za-z0-9]([A-Za-z0-9_./-]*[A-Za-z0-9])?")
@@ -91,6 +93,11 @@ def to_mapping(labels: Labels) -> dict[str, str]:
 def matches(labels: Labels, selector: Iterable[str]) -> bool:
     """Return whether ``labels`` include every "key=value" of the selector."""
     return all(label in labels for label in selector)
+
+
+def docker_options(wanted: Iterable[str]) -> str:
+    """Return the options of `docker run` that give a container's endpoints the labels ``wanted``."""
+    return " ".join(f"--label {CONTAINER_PREFIX}{each}" for each in wanted)
 
 
 def mistyped(wanted: Iterable[str], present: Sequence[str]) -> list[str]:

@@ -116,6 +116,15 @@ BROKEN = {
         (*BOTH, "app: iptables -t nat -F"), "has flushed the NAT rules",
         "restart the container", ("host1: docker restart -t 0 app",),
     ),
+    "--add-host with a stale address": Case(
+        (APP.format("--add-host web:192.0.2.99"), BOTH[1]), "/etc/hosts gives web the address 192.0.2.99",
+        "recreate a Docker container without its --add-host", RECREATE,
+    ),
+    "a backend's label without the prefix": Case(
+        (BOTH[0], WEB.format("--label app=back"), "host1: meshctl service create blue store --select app=back --port 80:8000"),
+        "no endpoint on blue has the labels app=back", r"Docker labels need a prefix, as in (--label \S+);",
+        ("host2: docker rm -f web", WEB.format("{printed}")), to="store", port=80, undo=("host1: meshctl service rm store",),
+    ),
     "output policy": Case((*BOTH, "app: iptables -P OUTPUT DROP"), "app drops its own packets"),
     "output policy, to a service": Case(
         (BOTH[0], WEB.format("--label 'meshd.service=mall 80:8000'"), "app: iptables -P OUTPUT DROP"),

@@ -134,7 +134,11 @@ def _name_steps(client: Client, ends: dict[str, Any], name: str) -> list[dict[st
     pinned = fields.get("pinned")
     if pinned and not {target["ip"], ends["ipv6"]} & {*pinned}:
         detail = f"{source['name']}'s /etc/hosts gives {name} the address {pinned[0]}, not {target['ip']}"
-        return [_name_step(source, detail, "remove that line")]
+        remedy = (
+            "remove that line; Docker writes it again at each start, "
+            "so recreate a Docker container without its --add-host (Compose: extra_hosts)"
+        )
+        return [_name_step(source, detail, remedy)]
     if not fields:
         return []
     other = "" if fields["address"] == target["ip"] else f" to {fields['address']}"

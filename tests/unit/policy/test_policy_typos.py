@@ -1,8 +1,9 @@
 """A denial names the rule that a typing error keeps from applying."""
 
 import pytest
+from msgspec.structs import replace
 
-from meshd.state.labels import mistyped
+from meshd.state.labels import DOCKER_IFNAME, mistyped
 from tests.support.policy_site import PolicySite
 
 
@@ -39,3 +40,15 @@ async def test_a_rule_that_nearly_applies_is_named(rule, note):
         assert text.partition("no rule allows it")[2] == (
             f"; rule {made['id'][:8]} would, but {note}" if note else ""
         )
+
+
+async def test_a_docker_container_is_told_the_prefix_of_its_labels():
+    site = await PolicySite().shop()
+    await site.isolate()
+    await site.allow("role=front", "db", "5432")
+    endpoints = site.world.hosts[-1].endpoints
+    for id_, endpoint in [*endpoints.items()]:
+        endpoints[id_] = replace(endpoint, ifname=DOCKER_IFNAME)
+    assert (
+        "recreate it with --label meshd.label.role=front " in (await site.judge("web", "db", "5432")).reason
+    )
