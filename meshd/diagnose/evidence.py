@@ -16,7 +16,7 @@ import msgspec
 import structlog
 import trio
 
-from meshd.diagnose import overlap, survey
+from meshd.diagnose import known, overlap, survey
 from meshd.diagnose.facts import Answer, End, Facts, HexId, Interface, Seen, Survey
 from meshd.diagnose.inside import from_sight
 from meshd.diagnose.routing import Packet
@@ -200,6 +200,7 @@ async def look(cluster: Cluster, asked: Question) -> Facts:
         nursery.start_soon(note, "interfaces", _interfaces, cluster, asked)
         if other not in ("", cluster.me.hex()):
             nursery.start_soon(note, "carried", mtuwatch.measure, cluster, bytes.fromhex(other))
+            nursery.start_soon(note, "obstacles", known.obstacles, cluster, bytes.fromhex(other))
         if asked.watch:
             nursery.start_soon(note, "rows", _rows, cluster, asked)
             if network is not None:

@@ -208,6 +208,7 @@ class Facts(msgspec.Struct, frozen=True):
     tunnel: tuple[str, str] | None = None  # why this host's end of the encrypted tunnel is down, and a hint
     survey: Survey | None = None
     overlaps: tuple[Step, ...] = ()  # this host's routes that overlap the network at an end's address
+    obstacles: tuple[Step, ...] = ()  # known causes that keep the two hosts apart (known.py)
 
 
 class Silence(msgspec.Struct, frozen=True):

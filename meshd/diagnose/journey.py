@@ -547,7 +547,12 @@ class Journey:
                 far, self.path.seen(self.receiver, "host_arp"), resolution.label, resolution
             )
         detail = f"{port} from {near} to {far} is lost on the way"
-        remedy = f"open {port} in the firewalls between the two hosts, in both directions"
+        vxlan = port == Traffic.udp(self.path.vxlan_port).label
+        any_source = " (VXLAN uses any source port, so match only the destination port)" * vxlan
+        remedy = (
+            f"open {port} in the firewalls between the two hosts, in both directions{any_source}; "
+            "a firewall is probably the cause, but NAT or a router's wrong route looks the same"
+        )
         if self.path.lossy:
             yield last_seen(near, detail)
             return

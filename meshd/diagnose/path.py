@@ -53,7 +53,7 @@ def judge(path: Path) -> Verdict:
     fine = f"{path.source.name} reaches {there}" if proved else f"nothing wrong was found up to {there}"
     if _delivered(path):
         fine = f"datagrams from {path.source.name} reach {there}, which does not answer them"
-    found = _verdict(steps, fine)
+    found = _verdict(_known_first(path, steps), fine)
     if path.reply is not None and path.reply.lossy:
         return msgspec.structs.replace(
             found, verdict=f"{_lost(path.reply.lost, path.reply.sent)}: {found.verdict}"
@@ -104,8 +104,33 @@ def judge_hosts(path: Path, rtt_ms: float | None, *, endpoint: bool) -> Verdict:
             if answers
             else f"nothing wrong was found up to {path.target.name}"
         )
-    found = _verdict(steps, fine)
+    found = _verdict(_known_first(path, steps), fine)
     return msgspec.structs.replace(found, rtt_ms=rtt_ms, path_mtu=path.of(path.source).carried or None)
+
+
+def _known_first(path: Path, steps: list[Step]) -> list[Step]:
+    """If the first fault rests on silence, put the causes that the two daemons know of before it.
+
+    A wrong host address also explains missing routes, unexpected MACs and rejected tunnel packets, so it
+    comes before every fault outside the containers.
+    """
+    at = next((number for number, step in enumerate(steps) if step.state == "wrong"), None)
+    known = dict.fromkeys((*path.of(path.source).obstacles, *path.of(path.target).obstacles))
+    if at is None:  # probes may still pass for a host that was forgotten
+        return [
+            *steps,
+            *(msgspec.structs.replace(each, state="warn") for each in known if each.step == "member"),
+        ]
+    if steps[at].step in ("member", "interface", "port"):
+        return steps
+    first = (each for each in known if each.step in ("address", "member") or _from_silence(steps[at]))
+    return [*steps[:at], *first, *steps[at:]]
+
+
+def _from_silence(step: Step) -> bool:
+    """Return whether a failed step shows only that packets between two hosts got no answer."""
+    on_the_way = not step.host and step.step.startswith(("UDP", "TCP", "tunnel", "loss"))
+    return on_the_way or step.step in ("daemon", "probes")
 
 
 def _verdict(steps: list[Step], fine: str) -> Verdict:

@@ -14,6 +14,7 @@ import trio
 from meshd import shell
 from meshd.diagnose.evidence import Question, decode
 from meshd.diagnose.facts import LOSS_MIN, HexId, Silence
+from meshd.diagnose.known import CONNECT_S, connect
 from meshd.diagnose.path import restart_if_hung
 from meshd.errors import BadRequest, MeshdError
 from meshd.hosts import queries
@@ -25,7 +26,6 @@ from meshd.swim.members import State
 T = TypeVar("T")
 
 RELAY = "path-relay"
-CONNECT_S = 1.2  # connection timeout, long enough for TCP to retransmit a lost SYN once
 RELAYS_TRIED = 3
 # The connection attempts that measure packet loss. Each gives up before TCP would retransmit its SYN.
 ATTEMPTS, ATTEMPT_EVERY_S, ATTEMPT_S = 16, 0.02, 0.9
@@ -102,7 +102,7 @@ class Hosts:
         async def attempt(number: int) -> None:
             try:
                 with suppress(ConnectionRefusedError), trio.fail_after(ATTEMPT_S):
-                    await _connect(address.host, address.port)
+                    await connect(address.host, address.port)
                     accepted.add(number)
             except (OSError, trio.TooSlowError):
                 lost.add(number)
@@ -159,9 +159,12 @@ async def _closed(cluster: Cluster, host: HostId) -> Silence | None:
         return None
     back = shell.meshctl("ping", cluster.host_name(cluster.me))
     try:
-        await _connect(address.host, address.port)
+        await connect(address.host, address.port)
     except ConnectionRefusedError:
-        why = f"{address} refuses connections: either no daemon runs on {name}, or a firewall rejects them"
+        why = (
+            f"{address} refuses connections: either no daemon runs on {name}, "
+            "or it listens on another address or port, or a firewall rejects them"
+        )
         return Silence(why, f"on {name}: systemctl start meshd; if it is running already: {back}", True)
     except (OSError, trio.TooSlowError):
         remedy = (
@@ -183,7 +186,7 @@ async def _only_port_blocked(cluster: Cluster, host: HostId) -> Silence | None:
     there = f"between the hosts; to check {name}'s firewall, there: {back}"
     try:
         with suppress(ConnectionRefusedError):
-            await _connect(address.host, PROBE_PORT)
+            await connect(address.host, PROBE_PORT)
     except (OSError, trio.TooSlowError):
         member = cluster.members.get(host)
         heard = member.last_seen if member is not None and member.state == State.ALIVE else None
@@ -201,19 +204,13 @@ async def _only_port_blocked(cluster: Cluster, host: HostId) -> Silence | None:
     return Silence(why, remedy, host_runs=True, timed_out=True)
 
 
-async def _connect(ip: str, port: int) -> None:
-    """Open and close a TCP connection. Raises OSError, trio.TooSlowError."""
-    family = trio.socket.AF_INET6 if ":" in ip else trio.socket.AF_INET
-    with trio.fail_after(CONNECT_S), trio.socket.socket(family) as sock:
-        await sock.connect((ip, port))
-
-
 def _hung(cluster: Cluster, host: HostId) -> Silence:
     """Describe a host whose daemon accepts TCP connections but does not answer queries."""
     name = cluster.host_name(host)
     why = (
         f"{name} accepts TCP connections to meshd's port, but meshd does not answer: "
-        "it may be frozen or overloaded, have another key or be too old for queries, "
+        "it may be frozen or overloaded, belong to another cluster, have another key "
+        "or be too old for queries, "
         "or the network may drop large packets"
     )
     remedy = f"upgrade meshd on {name} if it is older; otherwise check the path MTU"

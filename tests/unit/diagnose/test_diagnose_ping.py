@@ -53,7 +53,7 @@ async def test_rate_limited_rejections_are_not_taken_for_packet_loss(
         if error := next(turns):
             raise error
 
-    monkeypatch.setattr(relay, "_connect", connect)
+    monkeypatch.setattr(relay, "connect", connect)
     hosts = relay.Hosts(here, [there.me.hex()])
     assert not await hosts.ask("path-look", {there.me.hex(): None}, Facts)
     assert (hosts.connections_lost is not None) == lossy

@@ -204,7 +204,7 @@ async def test_a_host_that_falls_silent_is_asked_no_more(site, at, asked):
         (
             "::1",
             ConnectionRefusedError,
-            "[::1]:7002 refuses connections: either no daemon runs on host2, or a firewall rejects them",
+            "[::1]:7002 refuses connections: either no daemon runs on host2, or it listens on another address or port, or a firewall rejects them",
         ),
         ("127.0.0.1", OSError, "host2 is off or cut off: 127.0.0.1:7002 does not answer"),
         ("127.0.0.1", "silence", "host2 is off or cut off: 127.0.0.1:7002 does not answer"),

@@ -1,0 +1,122 @@
+"""Reports what this daemon already knows about why it and another host may not reach each other.
+
+A wrong address or key looks like a firewall from outside: packets are sent, and nothing answers. So path.py
+puts these findings before any diagnosis that rests on silence.
+"""
+
+from collections.abc import Iterator
+
+import trio
+
+from meshd import shell
+from meshd.alarms import Alarm
+from meshd.diagnose import facts
+from meshd.diagnose.facts import Answer, Step
+from meshd.hosts import address_checks, admission_checks, health, ownaddress
+from meshd.model import HostId
+from meshd.node.dismissal import FORGOTTEN
+from meshd.runtime.cluster import Cluster
+from meshd.swim.members import Member, State
+
+CONNECT_S = 1.2  # connection timeout, long enough for TCP to retransmit a lost SYN once
+JUST_HEARD_S = 5.0  # a host whose datagram arrived within this time is taken to be running
+# The alarms that cut a host off, and the name of the step that reports each.
+ISOLATING = {admission_checks.REFUSED: "host", FORGOTTEN: "member", ownaddress.ALARM: "host"}
+
+
+async def connect(ip: str, port: int) -> None:
+    """Open and close a TCP connection. Raises OSError, trio.TooSlowError."""
+    family = trio.socket.AF_INET6 if ":" in ip else trio.socket.AF_INET
+    with trio.fail_after(CONNECT_S), trio.socket.socket(family) as sock:
+        await sock.connect((ip, port))
+
+
+async def obstacles(cluster: Cluster, host: HostId) -> tuple[Step, ...]:
+    """Return the known causes that keep this host and ``host`` apart, the most certain first."""
+    me, other = cluster.members[cluster.me], cluster.members.get(host)
+    alarms = cluster.alarms.active()
+    steps = [
+        _reported(cluster, each, ISOLATING[each.kind])
+        for each in alarms
+        if each.kind in ISOLATING and each.hint
+    ]
+    if other is not None:
+        if apart := address_checks.families(me, [other]):
+            steps.append(_reported(cluster, apart, "address"))
+        steps += _shared_address(cluster, (other, me))
+        steps += _other_key(cluster, other)
+        steps += await _wrong_address(cluster, other)
+    # A full disk loses no packets, so it is mentioned but never blamed.
+    return (
+        *steps,
+        *(_reported(cluster, each, "disk", "warn") for each in alarms if each.kind is health.DISK),
+    )
+
+
+def _reported(cluster: Cluster, alarm: Alarm, step: str, state: facts.State = "wrong") -> Step:
+    name = cluster.host_name(cluster.me)
+    detail, remedy = f"{name} reports: {alarm.summary}", alarm.text.removeprefix(f"{alarm.summary}; ")
+    return Step(step, state, detail, name, f"on {name}: {remedy}")
+
+
+def _shared_address(cluster: Cluster, ends: tuple[Member, Member]) -> Iterator[Step]:
+    """Report a running host that advertises the same address as one of ``ends``."""
+    # Two hosts with one address fail by turns. Without the alarm, a failed host may just be an old identity.
+    by_turns, gone = cluster.alarms.is_active(address_checks.SHARED), cluster.gone()
+    for end in ends:
+        for twin in cluster.members.values():
+            runs = twin.id not in gone and (by_turns or twin.state == State.ALIVE)
+            if twin.address == end.address and twin.id != end.id and runs:
+                name, second = cluster.host_name(end.id), cluster.host_name(twin.id)
+                detail = f"{name} and {second} both advertise {end.address.host}, so packets for {name} "
+                remedy = f"give each host its own address; if one is permanently off: {shell.forget()}"
+                yield Step("address", "wrong", f"{detail}probably reach {second}", name, remedy)
+                return
+
+
+def _other_key(cluster: Cluster, other: Member) -> Iterator[Step]:
+    """Report that the latest datagrams from a host's address cannot be decrypted."""
+    source, at = cluster.node.ring_talk.last_unreadable
+    recent = cluster.now() - at < admission_checks.UNREADABLE_S
+    if source == other.address and recent and (other.last_seen is None or other.last_seen < at):
+        name, here = cluster.host_name(other.id), cluster.host_name(cluster.me)
+        detail = (
+            f"the daemon at {name}'s address {source} uses a ring key that {here} does not have: "
+            "it belongs to another cluster, or one of the two hosts has an outdated key"
+        )
+        remedy = (
+            f"on {name}: meshctl status; if it shows another cluster or a key problem, "
+            "join it again with a token from `meshctl token`"
+        )
+        yield Step("key", "wrong", detail, name, remedy)
+
+
+async def _wrong_address(cluster: Cluster, other: Member) -> list[Step]:
+    """Report a host whose gossip comes from one address, while it advertises another that does not answer.
+
+    The difference alone proves nothing, because a host may be reachable at several addresses.
+    """
+    source, advertised = cluster.node.heard_from.get(other.id), other.address
+    if source is None or source.packed == advertised.packed:
+        return []
+    if (answer := await _answer(advertised.host, advertised.port)) == "answered":
+        return []
+    name = cluster.host_name(other.id)
+    detail = f"{name} advertises {advertised.host}, where meshd does not answer, "
+    detail += f"but its gossip comes from {source.host}: the advertised address is probably wrong"
+    remedy = f'on {name}, set [gossip] advertise = "{source.host}", then: meshctl reload'
+    if await _answer(source.host, advertised.port) != "answered":
+        if answer == "refused" or other.last_seen is None or cluster.now() - other.last_seen > JUST_HEARD_S:
+            return []
+        remedy = f"if the other hosts can reach {name} at {source.host}: {remedy}"
+    return [Step("address", "wrong", detail, name, remedy)]
+
+
+async def _answer(ip: str, port: int) -> Answer:
+    try:
+        await connect(ip, port)
+    except ConnectionRefusedError:
+        return "refused"
+    except (OSError, trio.TooSlowError):
+        return "silent"
+    return "answered"
