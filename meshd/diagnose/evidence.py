@@ -63,6 +63,7 @@ class Question(msgspec.Struct, frozen=True):
     ] = ()  # the (address, port) pairs to which the source's host DNATs the probes
     # For DNS probes: the resolvers to which the source's host relays the queries.
     upstream: Annotated[tuple[str, ...], msgspec.Meta(max_length=TRANSLATED_MAX)] = ()
+    handshake: bool = False  # also trace the source's TCP acknowledgements, as the flow "acknowledged"
 
     def other(self, me: HostId) -> End:
         """Return the end of the path that is not on this host, or the source if both ends are here."""
@@ -146,6 +147,8 @@ def flows(cluster: Cluster, asked: Question) -> dict[str, list[str]]:
         sent = sender.host == cluster.me.hex()
         for kind, (address, here, there) in _ports(cluster, asked).items():
             found[f"{kind}_{word}"] = [packetwatch.between_hosts(address, there if sent else here, sent=sent)]
+    if asked.handshake and source.ip and target.ip:
+        found["acknowledged"] = [packetwatch.acknowledgements(source.ip, target.ip, asked.port)]
     if gossip := _ports(cluster, asked).get("gossip"):
         address, own_port, port = gossip
         found["control_asked"] = [packetwatch.connections_from(address, own_port)]

@@ -102,7 +102,7 @@ async def diagnose(cluster: Cluster, request: TraceRequest) -> Verdict:
         symptom = f"{source.name}'s connection to {address} port {port} {result}"
         if publisher is None and isinstance(facts, Facts):
             faults += _forwarded_by_others(place, _arrivals(facts), symptom, port)
-        faults.append(_unexplained(cluster, publisher, published, facts, symptom, client))
+        faults.append(unexplained(cluster, publisher, published, facts, symptom, client))
     steps = [step for step in steps if step.step != "reply"]
     return Verdict(False, faults[0].detail, faults[0].remedy, [*steps, faults[0]])
 
@@ -242,7 +242,7 @@ def _forwarded_by_others(place: Place, seen: Seen, symptom: str, port: int) -> I
     yield place.fault("port", detail, hint=hint)
 
 
-def _unexplained(
+def unexplained(
     cluster: Cluster,
     publisher: Publisher | None,
     published: Step,

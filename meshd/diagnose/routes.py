@@ -14,7 +14,7 @@ from meshd.runtime.cluster import Cluster
 ALL_HOSTS = Query("all", "1 asks every live host.", SWITCH)
 HOST = Query("host", "Check the host with this name or id.")
 TRACE_ENDS = (
-    Query("from", "An endpoint's name, id or address.", required=True),
+    Query("from", "An endpoint's name, id or address, or an outside client's address.", required=True),
     Query("to", "An endpoint's name or id, a service's name, or any address.", required=True),
 )
 
@@ -56,7 +56,8 @@ async def _list_paths(call: Call) -> paths.Paths:
 
 async def _resolve_trace_ends(call: Call) -> trace.Ends:
     """Resolve the two ends of a trace."""
-    return await policy.ends(call.cluster, call.request.query["from"], call.request.query["to"])
+    names = call.request.query["from"], call.request.query["to"]
+    return await clients.ends(call.cluster, *names) or await policy.ends(call.cluster, *names)
 
 
 async def _trace(call: Call, body: trace.TraceRequest) -> Verdict:
@@ -64,6 +65,8 @@ async def _trace(call: Call, body: trace.TraceRequest) -> Verdict:
     if body.lookup is not None:
         diagnose = forwarder.diagnose if forwarder.is_local(body.target) else lookup.diagnose
         return await diagnose(call.cluster, body, body.lookup)
+    if (outside := await clients.ends(call.cluster, body.source, body.target)) is not None:
+        return await clients.diagnose(call.cluster, body, outside)
     verdict = await paused.review(call.cluster, body, await policy.diagnose(call.cluster, body))
     return await clients.qualify(call.cluster, body, verdict)
 

@@ -53,7 +53,7 @@ class TraceRequest(
     """The path to trace.
 
     ``from`` is an endpoint, and ``to`` is an endpoint or an address. ``port`` is a TCP port, a UDP port with
-    ``udp``, or 0 for a ping.
+    ``udp``, or 0 for a ping. For a published TCP port, ``from`` can be an outside client's address.
     ``reply`` is the result of a probe from the source's own namespace, which only root on that host can send.
     ``inside`` has the surveys that meshctl made in the containers on this host, by endpoint id.
     ``lookup`` asks why the source cannot resolve a name; ``to`` is then its resolver.
@@ -83,6 +83,7 @@ class Ends(msgspec.Struct, frozen=True):
     ``bridge`` is the device through which this host reaches the target, if only the target is on this host.
     If the target was given by name, ``dns_name`` is the full name under which the source should find it, and
     ``ipv6`` is its IPv6 address if both ends have one beside the address that is traced.
+    If the source is a client outside the cluster, the trace waits ``watch_s`` seconds for its connections.
     """
 
     source: End
@@ -94,6 +95,7 @@ class Ends(msgspec.Struct, frozen=True):
     bridge: str = ""
     dns_name: str = ""
     ipv6: str = ""
+    watch_s: int = 0
 
 
 class _Found(msgspec.Struct, frozen=True):
@@ -313,7 +315,7 @@ async def _find(cluster: Cluster, source: str, target: str) -> _Found:
     if not sources:
         hint = "meshctl endpoint ls lists them"
         if _ip(source) is not None:
-            hint += "; to test a published port, trace from any container to the host's address"
+            hint += "; for a client outside the cluster, trace to a host's cluster address with --port"
         raise NotFound(f"no endpoint {source[:80]!r}", _removed(cluster, source) or hint)
     on = cluster.endpoints
     pairs = [(one, other) for one in sources for other in targets if on[one].network == on[other].network]
@@ -333,6 +335,11 @@ async def _find(cluster: Cluster, source: str, target: str) -> _Found:
         raise NotFound(f"no endpoint {target[:80]!r}", hint)
     outside = End(text_ip(ip), text_ip(ip))
     return _Found(end_of(cluster, from_id, len(ip)), outside, item, _barred_outside(cluster, from_id, ip))
+
+
+async def knows(cluster: Cluster, text: str) -> bool:
+    """Return whether ``text`` names an endpoint, or one that was removed recently."""
+    return bool(await _meant(cluster, text) or _removed(cluster, text))
 
 
 def _removed(cluster: Cluster, text: str) -> str:

@@ -6,6 +6,7 @@ root can enter an endpoint's namespace.
 
 import os
 import re
+import threading
 from collections.abc import Iterator
 from typing import Any
 
@@ -17,9 +18,10 @@ from meshctl.namespaces import evidence
 from meshctl.namespaces.resolver import MESHD
 from meshctl.output import Invocation
 from meshctl.params import ENDPOINT, Name
-from meshctl.table import table
+from meshctl.table import escaped, table
 
 DNS_NAME = re.compile(r"(?=.{1,253}$)([\w-]{1,63}\.)+[\w-]{1,63}", re.ASCII)
+PROMPT_AFTER_S = 1.0  # by then, the daemon has either refused the trace or begun to watch
 STATES = {"ok": "ok", "wrong": "WRONG", "unknown": "?", "warn": "WARNING"}
 # How a warning of each step limits a path that otherwise works.
 LIMITS = {
@@ -50,6 +52,9 @@ def trace(ctx: click.Context, source: str, target: str, port: int | None, udp: b
     both have IPv6 addresses. A failure of these checks is a warning, and does not change the exit status.
 
     For a service, it lists the backends and why each is out, and tests the first TCP port by default.
+
+    To test a published TCP port from outside the cluster, give the client's address as FROM, the host's
+    address as TO, and --port. Then connect from the client while the host watches its packets.
     """
     client = Client(ctx.obj.socket)
     if udp and not port:
@@ -82,6 +87,8 @@ def _trace(
     asked: dict[str, Any] = {"from": source, "to": target}
     ends = client.get("trace", **asked)
     asked |= {"port": port or ends.get("port") or 0} | ({"udp": True} if udp else {})
+    if ends.get("watch_s"):
+        return ends, None, _watch_client(client, ends, asked)
     with evidence.collected(ends, asked["port"], udp=udp) as fields:
         try:
             found = client.post("trace", body=asked | fields)[1]
@@ -93,6 +100,21 @@ def _trace(
         return ends, fields.get("reply"), found
 
 
+def _watch_client(client: Client, ends: dict[str, Any], asked: dict[str, Any]) -> dict[str, Any]:
+    """Tell the operator to connect from an outside client while the host watches, and return the verdict."""
+    source, target = ends["source"], ends["target"]
+    note = (
+        f"note: connect from {source['ip']} to {target['ip']} port {asked['port']} now; "
+        f"{target['host_name']} watches for {ends['watch_s']} s"
+    )
+    prompt = threading.Timer(PROMPT_AFTER_S, click.echo, [escaped(note)], {"err": True})
+    prompt.start()
+    try:
+        return dict(client.post("trace", body=asked)[1])
+    finally:
+        prompt.cancel()
+
+
 def _trace_dns_name(
     client: Client, source: str, name: str, port: int | None, *, udp: bool
 ) -> dict[str, Any] | None:
@@ -100,7 +122,7 @@ def _trace_dns_name(
 
     Returns None if we are not root, ``name`` is not a DNS name, or the container cannot be entered.
     """
-    if os.geteuid() or not DNS_NAME.fullmatch(name):
+    if os.geteuid() or not DNS_NAME.fullmatch(name) or name.replace(".", "").isdigit():
         return None
     end = client.get("trace", **{"from": source, "to": MESHD})["source"]
     with evidence.name_looked_up(end, name, name) as fields:

@@ -454,5 +454,11 @@ def connections_from(peer: str, port: int) -> str:
     return f"{_peer(peer, sent=False)} tcp dport {port} tcp flags & syn != 0"
 
 
+def acknowledgements(client: str, server: str, port: int) -> str:
+    """Return an nft match for the packets that a TCP client sends once the server has accepted it."""
+    ends = f"{_peer(client, sent=False)} {_peer(server, sent=True)}"
+    return f"{ends} tcp dport {port} tcp flags & (syn | rst | ack) == ack"
+
+
 def _peer(peer: str, *, sent: bool) -> str:
     return f"{'ip6' if ':' in peer else 'ip'} {'daddr' if sent else 'saddr'} {peer}"

@@ -1,15 +1,20 @@
 """`meshctl trace` diagnoses a published port for a client outside the cluster: the lab's LAN, 192.0.2.254."""
 
+import json
+import re
+import subprocess
+
 import pytest
 
 from meshctl.lab.host import wait_for
-from tests.lab.advice.breakages import nft
+from tests.lab.advice.breakages import Breakage, nft
 from tests.lab.advice.site import Site, advised
 from tests.lab.advice.tracecases import NOTICED_S, run
 
 pytestmark = pytest.mark.long
 
 CLIENT = "192.0.2.254"
+TRACE = f"meshctl trace {CLIENT} 192.0.2.2 --port 8080"
 CONNECTION = "lan 192.0.2.2 --port 8080"
 ONLY_HOSTS = nft("host2", "inet", "forward", 'iifname "eth0" ip saddr != 192.0.2.0/28 drop', "")
 
@@ -25,11 +30,88 @@ def site(lab2):
         yield made
 
 
+def watched(site, command=TRACE, on="host1"):
+    """Run a trace, connect once when it says so, and return its verdict and whether the connection opened."""
+    host = site.lab.host(on)
+    argv = host.argv("sh", "-c", command.replace("meshctl", "meshctl -o json"))
+    pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
+    with subprocess.Popen(argv, env=host.environment(), text=True, **pipes) as running:
+        assert running.stderr.readline().startswith(f"note: connect from {CLIENT} to 192.0.2.2 port ")
+        connected = site.flows(f"lan 192.0.2.2 --port {command.split()[-1]}")
+        found = json.loads(running.stdout.read())
+    assert found["ok"] == connected == (running.returncode == 0), found
+    return found
+
+
+def repair(site, found):
+    step = found["steps"][-1]
+    assert step["command"], found
+    assert not site.shell(step["host"], step["command"]).returncode
+    wait_for("the client connects", NOTICED_S, lambda: site.flows(CONNECTION))
+
+
 def test_a_trace_that_works_for_a_container_leads_to_the_rule_that_drops_another_client(site):
     with site.broken(ONLY_HOSTS):
-        assert not site.flows(CONNECTION)
         found = site.trace("web 192.0.2.2 --port 8080")
         assert found["verdict"].endswith("address 192.0.2.1; clients with other addresses were not tested")
-        remedy = advised(found, "to test the way to another client").replace("CLIENT_IP", CLIENT)
-        site.look(remedy, "host2", "meshctl trace.*", "wrong: host2 drops .*saddr != 192.0.2.0/28")
+        remedy = advised(found, "to test a client outside the cluster").replace("CLIENT_IP", CLIENT)
+        found = watched(site, remedy.partition(": ")[2])
+        assert re.match(f"host2 drops connections from {CLIENT} .*saddr != 192.0.2.0/28", found["verdict"])
+        assert CLIENT in found["steps"][-1]["command"], "other clients stay locked out"
+        repair(site, found)
+
+
+def test_an_iptables_rule_is_named_on_the_publishing_host_itself(site):
+    rule = "host2: iptables -I FORWARD -i eth0 ! -s 192.0.2.0/28 -j DROP"
+    with site.broken(Breakage(rule, "host2: iptables -F FORWARD", "")):
+        found = watched(site, on="host2")
+        assert "in chain FORWARD" in found["verdict"]
+        repair(site, found)
+
+
+@pytest.mark.parametrize("rp_filter", [0, 1])
+def test_a_vpn_that_captures_the_answers_is_named(site, rp_filter):
+    script = f"""host2: ip link add vpn up type veth peer name vpn-far && ip link set vpn-far up
+host2: ip route add default dev vpn table 7 && ip rule add pref 70 to {CLIENT} lookup 7
+host2: sysctl -w net.ipv4.conf.all.rp_filter=0 net.ipv4.conf.eth0.rp_filter={rp_filter}"""
+    undo = """host2: ip link del vpn; ip rule del pref 70; ip rule del pref 69
+host2: sysctl -w net.ipv4.conf.eth0.rp_filter=0"""
+    with site.broken(Breakage(script, undo, "")):
+        found = watched(site)
+        assert re.match(f"host2 routes packets for {CLIENT} out of vpn .*ip rule 70", found["verdict"])
+        repair(site, found)
+
+
+def test_no_cause_is_named_for_packets_that_do_not_arrive(site):
+    with site.broken(nft("lan", "inet", "output", "tcp dport 8080 drop", "")):
+        found = watched(site)
+        assert found["verdict"].startswith(f"no connection attempt from {CLIENT} to port 8080 reached host2")
+        assert found["steps"][-2]["detail"] == f"the route back to {CLIENT} leads by eth0"
+        advised(found, "check the firewalls and NAT in front of the host")
     assert site.flows(CONNECTION)
+
+
+def test_answers_that_are_lost_beyond_the_host_are_no_success(site):
+    with site.broken(nft("lan", "inet", "input", "tcp sport 8080 drop", "")):
+        found = watched(site)
+        assert "the cause is unknown: the answers leave host2 by eth0" in found["verdict"]
+        advised(found, "check the route back to the client, and the firewalls")
+    assert site.flows(CONNECTION)
+
+
+def test_a_refusal_by_the_container_is_no_success(site):
+    run(site, f"host2: meshctl attach blue --netns {site.lab.container('idle')} --name idle --publish 81:80")
+    found = watched(site, TRACE.replace("8080", "81"), on="host2")
+    assert found["verdict"].startswith("host2 forwards port 81 to port 80 of idle, but")
+
+
+def test_the_hints_lead_to_a_trace_that_sees_a_healthy_client_connect(site):
+    def refusal(arguments):
+        return {"remedy": site.host.meshctl("trace", CLIENT, *arguments.split()).stderr}
+
+    advised(refusal("shop"), "trace to a host's cluster address with --port")
+    advised(refusal("192.0.2.2"), "give a published TCP port with --port")
+    with site.serving("host2", "", 90):
+        advised(refusal("192.0.2.2 --port 90"), "trace from any container to the host's address")
+        assert site.trace("web 192.0.2.2 --port 90")["ok"]
+    assert watched(site)["verdict"] == f"{CLIENT} reaches 192.0.2.2 port 8080: it completed a handshake"

@@ -146,11 +146,6 @@ def test_a_ping_of_the_own_host_works_with_another_target(site, target):
     assert site.trace(f"ping {target}")["ok"]
 
 
-def test_a_published_port_is_traced_from_a_container_instead_of_from_outside(site):
-    advised(refusal(site, "trace 192.0.2.254 shop"), "trace from any container to the host's address")
-    assert site.trace("web 192.0.2.2 --port 8080")["ok"]
-
-
 def test_a_udp_port_is_traced_to_a_backend_instead_of_its_service(site):
     advised(refusal(site, "trace web store --port 90 --udp"), "trace one of its backends")
     with site.serving("shop", "udp", 90):
