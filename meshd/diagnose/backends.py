@@ -1,10 +1,13 @@
-"""Explains why a service has no backends."""
+"""Explains why a service has no backends, or why they refuse its connections."""
+
+import msgspec
 
 from meshd import shell
 from meshd.diagnose import trace
 from meshd.diagnose.facts import Step
 from meshd.model import Service
 from meshd.runtime.cluster import Cluster
+from meshd.services import spec
 from meshd.state import labels
 from meshd.state.names import names_of
 
@@ -31,3 +34,24 @@ def missing(cluster: Cluster, service: Service, symptom: str) -> Step:
     else:
         what, remedy = trace.unless_unheard(cluster, what, remedy)
     return Step("backends", "wrong", what, remedy=remedy)
+
+
+def with_mapping(
+    cluster: Cluster, step: Step, service: Service, port: int, target: int, open_ports: list[int]
+) -> Step:
+    """Add a hint to a "backend port is closed" step: the service may forward to the wrong port.
+
+    ``open_ports`` are the ports on which the backend listens, if they are known.
+    """
+    name = f"{cluster.networks.shown(service.network)}/{service.name}"
+    right = open_ports[0] if len(open_ports) == 1 else "PORT"
+    ports = []  # the suggested command repeats every port, because --port replaces the whole list
+    for each in spec.port_maps(service.ports):
+        to = right if (each.port, each.protocol) == (port, "tcp") else each.target
+        ports.append(f"{each.port}:{to}/{each.protocol}")
+    update = shell.meshctl("service", "update", name, *(word for each in ports for word in ("--port", each)))
+    return msgspec.structs.replace(
+        step,
+        detail=f"service {service.name} forwards port {port} to port {target}, but {step.detail}",
+        remedy=f"if the backends use another port: {update}; otherwise {step.remedy}",
+    )

@@ -13,6 +13,7 @@ from meshd import shell
 from meshd.diagnose import ownrules
 from meshd.diagnose.facts import Device, End, Route, Rule, Seen, Step, Survey
 from meshd.monitor.local import conntrack_limit
+from meshd.plan import names
 
 IPTABLES_CHAIN = re.compile(r"[A-Z][\w-]*|ufw6?-.*")
 IPTABLES_TABLES = ("filter", "raw", "mangle", "nat", "security")
@@ -343,23 +344,22 @@ def wrong_route(place: Place, route: Route, why: str) -> Step:
     return place.fault("route", detail, *ip, "route", "del", route.prefix, *via, "dev", route.device)
 
 
-def misrouted(place: Place, route: Route | None) -> Iterator[Step]:
-    """Report a route that bypasses the destination's own subnet, or whose gateway does not answer."""
+def misrouted(place: Place, route: Route | None, *, to_endpoint: bool = False) -> Iterator[Step]:
+    """Report a route that bypasses the destination's own subnet, or whose gateway does not answer.
+
+    ``to_endpoint`` says that the destination is an endpoint in another network namespace.
+    """
     if route is None:
         return
     if route.kind == "local":
-        detail = f"{place} has the address {route.destination} itself, so packets to it never leave"
-        yield place.fault(
-            "route",
-            detail,
-            *_ip(route),
-            "address",
-            "flush",
-            "to",
-            route.destination,
-            "dev",
-            route.subnet_device or route.device,
-        )
+        to, device = route.destination, route.subnet_device or route.device
+        detail = f"{place} has the address {to} itself, on {device}, so packets to it never leave"
+        # Any other address may be the host's own, or one that meshd or the runtime gave to the container.
+        if to_endpoint and place.inside and device == "lo":
+            yield place.fault("route", detail, *_ip(route), "address", "flush", "to", to, "dev", device)
+        else:
+            hint = "if another machine or container has that address too, give one of them another address"
+            yield place.fault("route", detail, hint=hint)
     elif route.gateway and route.neighbour == "failed":
         yield wrong_route(place, route, "and that gateway does not answer")
     elif strays(route):
@@ -544,7 +544,12 @@ def traffic_control(
                 f"traffic control (tc) on {place}'s {device.name} drops {what}: "
                 f"{by} dropped {qdisc.drops} meanwhile"
             )
-            yield place.fault("tc", detail, "tc", "qdisc", "del", "dev", device.name, qdisc.parent)
+            if qdisc.kind == "tbf" and (place.inside or device.name.startswith(names.VETH)):
+                # meshd installs such a qdisc if the runtime asks for a bandwidth limit.
+                hint = "raise the container's bandwidth limit, or send less traffic"
+                yield place.fault("tc", detail, hint=hint)
+            else:
+                yield place.fault("tc", detail, "tc", "qdisc", "del", "dev", device.name, qdisc.parent)
 
 
 def wrong_mtu(

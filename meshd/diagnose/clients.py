@@ -103,7 +103,9 @@ async def diagnose(cluster: Cluster, request: TraceRequest, path: Ends) -> Verdi
         faults += misrouted  # a looser rp_filter would not bring the answers back
     faults += published.host_faults(place, facts, what, port, published=True)
     if not faults and "leaves" in seen.stages:
-        faults += await published.container_faults(cluster, publisher, target.ip, mapping)
+        faults += await published.container_faults(
+            cluster, publisher, target.ip, mapping, request, path.source
+        )
     if answers.stages:
         faults += [*misrouted, *_unacknowledged(place, facts, symptom)]
     return _failed(steps, [*faults, unexplained][0])

@@ -169,7 +169,8 @@ class Survey(msgspec.Struct, frozen=True):
 
     # The devices on the path, by role. A host's roles are "underlay" (NIC to other hosts), "tunnel"
     # (WireGuard), "vxlan", "bridge" and "uplink" (NIC to an outside target). A local endpoint adds "port ID"
-    # and "interface ID", the host's and the container's end of its veth. A container has only "interface".
+    # and "interface ID", the host's and the container's end of its veth. A container has "interface" and
+    # "loopback".
     devices: dict[str, Device] = {}
     # The route of each kind of traffic. On a host: "tunnel" (VXLAN or WireGuard) and "control" (the daemons'
     # TCP) to the other host; "out" and "back" for forwarded probes and replies; "to ID" from the host to a
@@ -191,6 +192,13 @@ class Survey(msgspec.Struct, frozen=True):
     # In the target container only: the length of the probed port's accept queue, if it never got shorter.
     unaccepted: int = 0
     frozen: str = ""  # in the target container only: the cgroup of the probed port's server, if it is frozen
+    # Containers only: the (address, port) of every socket that listens for the probes' protocol.
+    listening: tuple[tuple[str, int], ...] | None = None
+
+    def open_ports(self, ip: str) -> list[int]:
+        """Return the ports on which the container listens at its address ``ip``."""
+        everywhere = ip, "*", "::" if ":" in ip else "0.0.0.0"
+        return sorted({port for address, port in self.listening or () if address in everywhere})
 
 
 class Facts(msgspec.Struct, frozen=True):
@@ -286,6 +294,10 @@ class Path(msgspec.Struct, frozen=True):
     # name server.
     translated: tuple[tuple[str, int], ...] = ()
     upstream: tuple[str, ...] = ()  # for DNS probes, the resolvers to which the source's host relays them
+    looped: bool = False  # both ends are in one network namespace, so the probes use its loopback interface
+    # If the path is only one leg of the user's trace: the command that repeats that trace.
+    original: str = ""
+    sockets: Survey = Survey()  # for such a leg: the target's survey, of which only ``listening`` applies
 
     def of(self, end: End) -> Facts:
         """Return the evidence from the host of one end, or empty evidence if that host did not answer."""

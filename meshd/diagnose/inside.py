@@ -44,10 +44,17 @@ class Inquiry(msgspec.Struct, frozen=True):
     udp: bool = False
     name: str = ""  # if the probes are DNS queries: the name that they ask for
     sender: str = ""  # the probes' source address; by default, ``address``
+    only_sockets: bool = False  # list the listening sockets, and trace no packets
 
 
 def examine(asked: Inquiry) -> Survey:
     """Trace the probes briefly, then read this namespace's devices and routes. Raises KernelError."""
+    protocol = socket.IPPROTO_UDP if asked.udp else socket.IPPROTO_TCP
+    listening = tuple(
+        sorted({(_address(each), each.port) for each in sockets.listeners() if each.protocol == protocol})
+    )
+    if asked.only_sockets:
+        return Survey(listening=listening)
     own, peer = ip_address(asked.sender or asked.address).packed, ip_address(asked.peer).packed
     with iproute.connect() as ip:
         indexes = [each["index"] for each in ip.get_addr(address=asked.address)]
@@ -59,7 +66,6 @@ def examine(asked: Inquiry) -> Survey:
     }
     if asked.name and ip_address(asked.peer).is_loopback:
         flows = _forwarder_flows(asked)
-    protocol = socket.IPPROTO_UDP if asked.udp else socket.IPPROTO_TCP
     queue: list[int] = []
     before, echoes = survey.read_counters(), OwnEvents()
     with closing(Firewall(echoes)) as firewall:
@@ -79,7 +85,8 @@ def examine(asked: Inquiry) -> Survey:
         port=0 if asked.serves else asked.port,
         mark=seen.get("out", Seen()).marks.get("leaves", 0),
     )
-    found = survey.survey({"interface": device}, {"out": packet}, before)
+    found = survey.survey({"interface": device, "loopback": "lo"}, {"out": packet}, before)
+    found = msgspec.structs.replace(found, listening=listening)
     if not asked.serves:
         return msgspec.structs.replace(found, seen=seen, exhausted_ports=_exhausted_ports(asked))
     listeners = tuple(map(_address, _listeners(protocol, asked.port)))

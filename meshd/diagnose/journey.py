@@ -44,6 +44,21 @@ def follow(path: Path, sender: End, receiver: End, direction: str) -> Iterator[S
     return first(Journey(path, sender, receiver, direction).between_endpoints())
 
 
+def follow_loop(path: Path) -> Iterator[Step]:
+    """Report the rule that stops a container's probes to its own address. They never leave the container."""
+    source, inside = path.source, path.inside.get(path.source.id, Survey())
+    place, traffic = Place.of(source), Traffic.between(source.ip, path.target.ip)
+    what = f"its own packets to {path.target.ip}"
+    yield from causes.link_down(place, inside.devices.get("loopback"), "the loopback interface")
+    for seen in (inside.seen[flow] for flow in ("out", "in") if flow in inside.seen):
+        yield from causes.dropped(place, seen, what, traffic)
+        yield from causes.changed(place, seen, what, traffic)
+        if seen.stages and "taken" not in seen.stages:
+            yield from causes.legacy(place, inside, what, traffic, "FORWARD")
+    if not path.port:
+        yield from causes.ignores_pings(place, inside, path.target.ip)
+
+
 def follow_gossip(path: Path, sender: End, receiver: End, direction: str) -> Iterator[Step]:
     """Follow the gossip datagrams from one host to the other, up to the first fault."""
     traffic = Traffic.udp(path.gossip_port)
@@ -230,7 +245,7 @@ class Journey:
         if device is not None and self._on_link:
             yield from causes.overlapping_subnet(place, route, device, path.subnet, path.network)
         if route.subnet or route.kind == "local":
-            yield from causes.misrouted(place, route)
+            yield from causes.misrouted(place, route, to_endpoint=bool(self.receiver.id))
         elif (
             not usual and device is not None and path.gateway and (route.neighbour == "failed" or path.routed)
         ):
@@ -248,6 +263,10 @@ class Journey:
         found = causes.wrong_route(place, route, why)
         if route.device != device.name and route.neighbour != "failed" and route.prefix.endswith("/0"):
             return last_seen(place, found.detail, "trace from the container's endpoint on that interface")
+        if route.device != device.name and not route.rule and not route.prefix.endswith("/0"):
+            # The runtime may have added this route for another network, so override it for one address only.
+            way = route.destination, "via", gateway, "dev", device.name
+            return place.fault("route", found.detail, "ip", "route", "replace", *way)
         if found.command:
             return found
         return place.fault(
@@ -354,7 +373,7 @@ class Journey:
             elif (back := inside.routes.get("out")) is not None and back.kind == "local":
                 # The receiver has the sender's address too, and the kernel drops packets from a local
                 # address.
-                yield from causes.misrouted(place, back)
+                yield from causes.misrouted(place, back, to_endpoint=bool(self.sender.id))
             yield from causes.reverse_path(place, inside, seen, what)
             yield from causes.legacy(place, inside, what, traffic, *NOT_INPUT)
         if "port_out" in self.came.stages and "arrives" not in seen.stages:

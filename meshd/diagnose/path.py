@@ -16,10 +16,12 @@ from meshd import shell
 from meshd.diagnose import causes, journey, outside, translated
 from meshd.diagnose.causes import Place
 from meshd.diagnose.facts import Device, End, Path, Seen, Silence, State, Step, Survey, Underlay, Verdict
+from meshd.model import text_first
 from meshd.plan.tunnel import ENABLE_IPV6
 from meshd.state.networks.encrypted import PADDED_TO
 
 AWAY = ("left", "forgotten")
+PORTS_LISTED_MAX = 10
 # Starts each message about a missing accept rule that meshd needs in another program's firewall.
 ACCEPTS = "nft accepts "
 RULED_OUT = {
@@ -163,7 +165,7 @@ def _membership(path: Path) -> Iterator[Step]:
 
 
 def _interfaces(path: Path) -> Iterator[Step]:
-    for end in (path.source, path.target):
+    for end in dict.fromkeys((path.source, path.target)):
         yield from _interface(path, end)
 
 
@@ -388,7 +390,9 @@ def _accepts(path: Path) -> Iterator[Step]:
 def _probes(path: Path) -> Iterator[Step]:
     """Follow the probes and their answers."""
     source, target = path.source, path.target
-    if target.host:
+    if path.looped:
+        yield from journey.first(journey.follow_loop(path))
+    elif target.host:
         there, back = (
             journey.follow(path, source, target, "out"),
             journey.follow(path, target, source, "back"),
@@ -509,18 +513,21 @@ def _service(path: Path) -> Iterator[Step]:
     """Judge the target's answer to the source's probes or, if there were none, to its own host's probe."""
     end, reply = path.target, path.reply
     answer = path.of(end).answer if reply is None else reply.answer
-    listeners = path.inside.get(end.id, Survey()).listeners
+    inside = path.inside.get(path.source.id if path.looped else end.id, path.sockets)
+    listeners = inside.listeners
+    if listeners is None and inside.listening is not None:
+        listeners = tuple(address for address, port in inside.listening if port == path.port)
     reached = (
         path.seen(end, "out_bare").stages & {"port_out"} or f"port {end.id}" not in path.survey(end).devices
     )
     everywhere = {end.ip, "*", "::" if ":" in end.ip else "0.0.0.0"}
     listens = everywhere.intersection(listeners or ()) or path.of(end).answer == "answered"
-    if path.port and answer == "refused" and end.id and reply is not None and not reached:
+    if path.port and answer == "refused" and end.id and reply is not None and not (reached or path.looped):
         return  # the probes never reached the target, so the refusal came from elsewhere
     if path.port and answer == "refused" and end.id and listens:
         what = (
             f"a service listens on {path.service} of {end.name}, but a firewall or NAT rule in {end.name} "
-            f"rejects {path.source.name}"
+            f"rejects {'the connections' if path.looped else path.source.name}"
         )
         what += "" if path.routed else ", or a firewall on the LAN does"
         yield journey.look_inside(path, end, what)
@@ -536,17 +543,17 @@ def _service(path: Path) -> Iterator[Step]:
         remedy = f"start the service in {end.name}, on {end.ip} or on all addresses, and not on 127.0.0.1"
         if listeners:
             what += f" at {end.ip}: the service listens only on {', '.join(listeners)}"
+        elif ports := inside.open_ports(end.ip):
+            what += f", which {listens_only(ports)}"
         elif listeners is None:
             what = (
                 f"connections to {path.service} of {end.name} are refused, and {end.name} was not inspected: "
                 "the service may be stopped, or listen only on another port or address such as 127.0.0.1, "
                 "or a firewall or NAT rule may reject or redirect them"
             )
-            how = (
-                journey.trace_there(path, end)
-                if path.source.id != end.id
-                else "with ss -ltn and nft list ruleset"
-            )
+            how = journey.trace_there(path, end)
+            if path.original:
+                how = f"as root on {end.host_name}: {path.original}"
             remedy = f"look inside {end.name} {how}; if nothing listens, {remedy}"
         yield Step("port", "wrong", what, end.host_name, remedy)
     elif reply is None and answer in ("silent", "unreachable"):
@@ -563,6 +570,11 @@ def _service(path: Path) -> Iterator[Step]:
         yield Step("answer", "wrong", what, end.host_name, remedy)
     elif path.of(end).answer == "answered":
         yield Step("answer", "ok", f"{end.name} answers its own host", end.host_name)
+
+
+def listens_only(ports: list[int]) -> str:
+    """Describe a container's open ports, as the predicate of a sentence."""
+    return f"listens only on port{'s' * (len(ports) > 1)} {text_first(ports, PORTS_LISTED_MAX, str)}"
 
 
 def _silent_daemons(path: Path, state: State) -> Iterator[Step]:

@@ -2,7 +2,7 @@
 
 import msgspec
 
-from meshd.diagnose import services
+from meshd.diagnose import services, trace
 from meshd.diagnose.facts import Step, Verdict
 from meshd.diagnose.trace import Ends, TraceRequest
 from meshd.policy.records import Policies
@@ -54,4 +54,6 @@ def _judge(cluster: Cluster, found: Ends, port: int, *, udp: bool = False) -> Ju
     source, target = (cluster.endpoints.get(bytes.fromhex(end.id)) for end in (found.source, found.target))
     if source is None or not found.target.ip or (target is not None and target.network != source.network):
         return None
+    if trace.same_container(cluster, found.source.id, found.target.id):
+        return None  # the packets never leave the container
     return judge_trace(cluster, source, target, found.target.ip, port, udp=udp)

@@ -35,6 +35,7 @@ class Publisher(NamedTuple):
     endpoints: list[EndpointId]  # the containers that get new connections
     port: int  # the container port to which the published port is forwarded
     service: Service | None = None
+    service_port: int = 0  # the service's own port, which lies between the published port and ``port``
 
 
 async def diagnose(cluster: Cluster, request: TraceRequest) -> Verdict:
@@ -91,7 +92,7 @@ async def diagnose(cluster: Cluster, request: TraceRequest) -> Verdict:
             and not faults
             and (reply is None or (seen.stages and "taken" not in seen.stages))
         ):
-            faults += await container_faults(cluster, publisher, address, detail)
+            faults += await container_faults(cluster, publisher, address, detail, request, source)
 
     steps = [step for step in verdict.steps if step.state != "wrong" and step.step != journey.LOST]
     steps.insert(2, published)  # after the steps "from" and "to"
@@ -163,7 +164,7 @@ def publisher_at(
             matches = (mapping.port, mapping.protocol) == (port, "tcp") and mapping.target in targets
             if found is None and matches and any(len(each) == len(ip.packed) for each in service.ips):
                 active = [each.id for each in table.backends(id_) if each.active]
-                found = Publisher(name, active, targets[mapping.target], service)
+                found = Publisher(name, active, targets[mapping.target], service, mapping.target)
     return found, sorted(listed)
 
 
@@ -210,15 +211,26 @@ def host_faults(place: Place, facts: Facts, what: str, port: int, *, published: 
         yield from causes.conntrack(place, survey)
 
 
-async def container_faults(cluster: Cluster, publisher: Publisher, address: str, mapping: str) -> list[Step]:
+async def container_faults(
+    cluster: Cluster, publisher: Publisher, address: str, mapping: str, request: TraceRequest, source: End
+) -> list[Step]:
     """Ask the host of each container behind a published port to probe it. Return the first fault found."""
+    family, original = len(ip_address(address).packed), trace.command_for(request, source)
     for id_ in publisher.endpoints[:EXAMINED_MAX]:
         if id_ not in cluster.endpoints:
             continue
-        verdict = await trace.from_own_host(cluster, id_, len(ip_address(address).packed), publisher.port)
+        end = trace.end_of(cluster, id_, family)
+        verdict = await trace.from_own_host(
+            cluster, id_, family, publisher.port, original, request.inside.get(end.id)
+        )
         for step in verdict.steps:
             if step.state == "wrong" and step.step == "port":
                 remedy = f"if the container uses another port, publish that one; otherwise {step.remedy}"
+                if (service := publisher.service) is not None:
+                    ports = trace.open_ports(request, end)
+                    remedy = backends.with_mapping(
+                        cluster, step, service, publisher.service_port, publisher.port, ports
+                    ).remedy
                 return [Step("port", "wrong", f"{mapping}, but {step.detail}", step.host, remedy)]
             if step.state == "wrong" and step.step != "daemon":  # a stopped daemon does not block traffic
                 return [step]

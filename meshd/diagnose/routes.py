@@ -1,10 +1,13 @@
 """The API's routes for diagnosis."""
 
+import re
+
 import msgspec
 
 from meshd.bridges import keeper
-from meshd.diagnose import clients, doctor, forwarder, lookup, paused, policy, trace
+from meshd.diagnose import clients, doctor, forwarder, lookup, paused, policy, services, trace
 from meshd.diagnose.facts import Verdict
+from meshd.errors import BadRequest
 from meshd.hosts import paths
 from meshd.http.route import SWITCH, Call, Query, Route
 from meshd.plan.objects import Finding
@@ -16,6 +19,7 @@ HOST = Query("host", "Check the host with this name or id.")
 TRACE_ENDS = (
     Query("from", "An endpoint's name, id or address, or an outside client's address.", required=True),
     Query("to", "An endpoint's name or id, a service's name, or any address.", required=True),
+    Query("port", "The TCP port to trace. With it, `behind` lists the local endpoints that serve that port."),
 )
 
 
@@ -57,7 +61,14 @@ async def _list_paths(call: Call) -> paths.Paths:
 async def _resolve_trace_ends(call: Call) -> trace.Ends:
     """Resolve the two ends of a trace."""
     names = call.request.query["from"], call.request.query["to"]
-    return await clients.ends(call.cluster, *names) or await policy.ends(call.cluster, *names)
+    ends = await clients.ends(call.cluster, *names) or await policy.ends(call.cluster, *names)
+    port = call.request.query.get("port")
+    if port is None or ends.target.id:
+        return ends
+    if not re.fullmatch("[0-9]{1,5}", port) or int(port) > 65535:
+        raise BadRequest("port: not a number from 0 to 65535")
+    behind = await services.behind(call.cluster, ends, names[1], int(port))
+    return msgspec.structs.replace(ends, behind=behind)
 
 
 async def _trace(call: Call, body: trace.TraceRequest) -> Verdict:

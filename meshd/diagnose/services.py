@@ -7,8 +7,9 @@ import msgspec
 
 from meshd import shell
 from meshd.diagnose import published, trace
-from meshd.diagnose.backends import missing
-from meshd.diagnose.facts import End, Step, Verdict
+from meshd.diagnose.backends import missing, with_mapping
+from meshd.diagnose.facts import End, Step, Survey, Verdict
+from meshd.diagnose.path import listens_only
 from meshd.diagnose.trace import Ends, TraceRequest
 from meshd.errors import BadRequest
 from meshd.model import EndpointId, Service, text_id, text_ip
@@ -38,6 +39,22 @@ async def ends(cluster: Cluster, source: str, target: str) -> Ends:
     return Ends(found.source, found.target, here, 0, port, [found.source.id] if here else [], dns_name=name)
 
 
+async def behind(cluster: Cluster, found: Ends, target: str, port: int) -> list[End]:
+    """Return the first endpoints on this host to which a service or a published TCP port forwards."""
+    if not found.source.id:  # a client outside the cluster
+        publisher, _ = published.publisher_at(
+            cluster, bytes.fromhex(found.target.host), found.target.ip, port
+        )
+        ids = publisher.endpoints if publisher is not None else []
+    elif (service := await _find(cluster, found.source.id, target)) is not None:
+        backends = cluster.part(ServiceTable).backends(service.id)
+        ids = [each.id for each in sorted(backends, key=lambda each: (not each.active, each.endpoint.name))]
+    else:
+        ids = published.endpoints_at(cluster, found.source, found.target.ip, port)
+    local = [id_ for id_ in ids if id_ in cluster.attachments and id_ in cluster.endpoints]
+    return [trace.end_of(cluster, id_) for id_ in local[:TRACED_MAX]]
+
+
 async def diagnose(cluster: Cluster, request: TraceRequest) -> Verdict:
     """Diagnose the path to a service, an endpoint or an address. Raises NotFound, Conflict."""
     found = await _find(cluster, request.source, request.target)
@@ -60,34 +77,36 @@ async def diagnose(cluster: Cluster, request: TraceRequest) -> Verdict:
     inspect = shell.meshctl("service", "inspect", f"{network}/{service.name}")
     if port and port not in tcp:
         return _wrong(steps, "port", f"service {service.name} has no TCP port {port}", inspect)
+    probes = msgspec.structs.replace(request, port=port)
+    original = trace.command_for(probes, source) if port else ""
     if not active:
-        fault = _none_ready(cluster, found, backends, failures, port, tcp.get(port, 0))
+        fault = _none_ready(cluster, found, backends, failures, probes, tcp.get(port, 0))
         return Verdict(False, fault.detail, fault.remedy, [*steps, fault])
     there = f"service {service.name}{f' port {port}' if port else ''}"
     if request.reply is not None and request.reply.well:
         steps.append(Step("reply", "ok", f"a backend answers {source.name}", source.host_name))
         return Verdict(True, f"{source.name} reaches {there}", "", steps)
-    if request.inside:
+    if request.inside.get(source.id, Survey()).routes:  # a list of sockets alone has no routes
         to = [(text_ip(ip), tcp.get(port, 0)) for each in active for ip in each.endpoint.ips]
-        probes = msgspec.structs.replace(request, port=port)
         for fault in await trace.translated_faults(cluster, probes, source, found.target, to):
             return Verdict(False, fault.detail, fault.remedy, [*steps, fault])
     what = f"{there} does not answer {source.name}"
     for backend in active[:TRACED_MAX]:
-        if itself := text_id(backend.id) == source.id:  # there is no path to follow, only a port to check
+        id_, family = text_id(backend.id), len(ip_address(source.ip).packed)
+        end, sockets = trace.end_of(cluster, backend.id, family), request.inside.get(id_)
+        if trace.same_container(cluster, source.id, id_):  # there is no path to follow, only a port to check
             direct = await trace.from_own_host(
-                cluster, backend.id, len(ip_address(source.ip).packed), tcp.get(port, 0)
+                cluster, backend.id, family, tcp.get(port, 0), original, sockets
             )
         else:
-            direct = await trace.trace(
-                cluster, TraceRequest(source.id, text_id(backend.id), tcp.get(port, 0))
-            )
-        failed = [
-            step for step in direct.steps if step.state == "wrong" and (step.step == "port" or not itself)
-        ]
+            leg = TraceRequest(source.id, id_, tcp.get(port, 0))
+            direct = await trace.trace(cluster, leg, original, sockets)
+        failed = [step for step in direct.steps if step.state == "wrong"]
         if failed:
             if failed[0].step == "port" and port:
-                first = _with_mapping(failed[0], service, port, tcp[port], f"{network}/{service.name}")
+                first = with_mapping(
+                    cluster, failed[0], service, port, tcp[port], trace.open_ports(request, end)
+                )
                 return Verdict(False, first.detail, first.remedy, [*steps, first, *failed[1:]])
             if failed[0].step == "daemon" and request.reply is not None:  # traffic does not need the daemon
                 what += f"; the cause is unknown, as {backend.endpoint.name}'s host could not be asked"
@@ -108,10 +127,10 @@ def _none_ready(
     found: _Found,
     backends: list[Backend],
     failures: dict[EndpointId, str],
-    port: int,
+    request: TraceRequest,
     to: int,
 ) -> Step:
-    """Report that a service has no ready backend. ``port`` is the service's port, ``to`` the backends'."""
+    """Report that a service has no ready backend. ``to`` is the backends' port."""
     if not backends:
         return missing(cluster, found.service, f"service {found.service.name} has no backend")
     service, what = found.service, f"no backend of service {found.service.name} is ready"
@@ -129,21 +148,14 @@ def _none_ready(
             remedy = f"if the check is wrong: {update}; otherwise {remedy}"
         return Step("backends", "wrong", what, remedy=remedy)
     what = f"the health check's connections to that port are refused, so {what}"
-    return _with_mapping(Step("backends", "wrong", what, remedy=remedy), service, port, to, name)
-
-
-def _with_mapping(step: Step, service: Service, port: int, target: int, name: str) -> Step:
-    """Add a hint to a "backend port is closed" step: the service may forward to the wrong port."""
-    ports = []  # the suggested command repeats every port, because --port replaces the whole list
-    for each in spec.port_maps(service.ports):
-        to = "PORT" if (each.port, each.protocol) == (port, "tcp") else each.target
-        ports.append(f"{each.port}:{to}/{each.protocol}")
-    update = shell.meshctl("service", "update", name, *(word for each in ports for word in ("--port", each)))
-    return msgspec.structs.replace(
-        step,
-        detail=f"service {service.name} forwards port {port} to port {target}, but {step.detail}",
-        remedy=f"if the backends use another port: {update}; otherwise {step.remedy}",
-    )
+    end = trace.end_of(cluster, backend.id, len(ip_address(found.target.ip).packed))
+    ports = trace.open_ports(request, end)
+    if end.id not in request.inside:
+        remedy = f"examine {end.name}, as root on {host}: {trace.command_for(request, found.source)}"
+    elif ports and to not in ports:
+        what += f": {end.name} {listens_only(ports)}"
+    step = Step("backends", "wrong", what, remedy=remedy)
+    return with_mapping(cluster, step, service, request.port, to, [] if to in ports else ports)
 
 
 async def _find(cluster: Cluster, source: str, target: str) -> _Found | None:

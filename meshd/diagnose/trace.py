@@ -17,7 +17,18 @@ from meshd.diagnose.facts import End, Facts, Path, Reply, Seen, Silence, Step, S
 from meshd.diagnose.path import judge, judge_hosts, judge_translated
 from meshd.dns.zone import DOMAIN
 from meshd.errors import BadRequest, Conflict, NotFound
-from meshd.model import EndpointId, HostId, Item, Network, NetworkId, text_first, text_id, text_ip, text_mac
+from meshd.model import (
+    UNKNOWN_NETNS,
+    EndpointId,
+    HostId,
+    Item,
+    Network,
+    NetworkId,
+    text_first,
+    text_id,
+    text_ip,
+    text_mac,
+)
 from meshd.monitor.prober import Prober
 from meshd.networks import networks
 from meshd.plan import names
@@ -84,6 +95,7 @@ class Ends(msgspec.Struct, frozen=True):
     If the target was given by name, ``dns_name`` is the full name under which the source should find it, and
     ``ipv6`` is its IPv6 address if both ends have one beside the address that is traced.
     If the source is a client outside the cluster, the trace waits ``watch_s`` seconds for its connections.
+    ``behind`` has endpoints on this host to which the target, a service or a published port, forwards.
     """
 
     source: End
@@ -96,6 +108,7 @@ class Ends(msgspec.Struct, frozen=True):
     dns_name: str = ""
     ipv6: str = ""
     watch_s: int = 0
+    behind: list[End] = []
 
 
 class _Found(msgspec.Struct, frozen=True):
@@ -112,6 +125,9 @@ async def ends(cluster: Cluster, source: str, target: str) -> Ends:
     found = await _find(cluster, source, target)
     local = [end.id for end in (found.source, found.target) if end.id and end.host == cluster.me.hex()]
     mtu = networks.mtu(cluster, found.item)
+    if same_container(cluster, found.source.id, found.target.id):
+        # One survey covers both ends. The network's MTU does not apply to the loopback interface.
+        return Ends(found.source, found.target, bool(local), 0, local=local[:1])
     arrives = local == [found.target.id] and found.barred is None and _is_ours(networks.facts(found.item))
     bridge = names.bridge(found.item.id) if arrives else ""
     resolved = Ends(found.source, found.target, found.source.id in local, mtu, local=local, bridge=bridge)
@@ -123,6 +139,14 @@ async def ends(cluster: Cluster, source: str, target: str) -> Ends:
     return msgspec.structs.replace(resolved, dns_name=name, ipv6=six[1] if dual_stack else "")
 
 
+def same_container(tables: Tables, one: str, other: str) -> bool:
+    """Return whether two endpoint ids are equal, or belong to one network namespace on this host."""
+    first, second = (tables.attachments.get(bytes.fromhex(id_)) for id_ in (one, other))
+    if first is None or second is None or first.netns_cookie == UNKNOWN_NETNS:
+        return bool(one) and one == other
+    return first.netns_cookie == second.netns_cookie
+
+
 def dns_name(tables: Tables, source: End, name: str) -> str:
     """Return the FQDN of ``name`` on the source's network, or "" if the source might not use meshd's DNS."""
     endpoint = tables.endpoints[bytes.fromhex(source.id)]
@@ -132,8 +156,10 @@ def dns_name(tables: Tables, source: End, name: str) -> str:
     return f"{name}.{network.name}.{DOMAIN}".lower()
 
 
-async def trace(cluster: Cluster, request: TraceRequest) -> Verdict:
-    """Diagnose the path between two ends. Raises NotFound, Conflict."""
+async def trace(
+    cluster: Cluster, request: TraceRequest, original: str = "", sockets: Survey | None = None
+) -> Verdict:
+    """Diagnose the path between two ends. Path explains the optional arguments. Raises NotFound, Conflict."""
     found = await _find(cluster, request.source, request.target)
     path = msgspec.structs.replace(
         _path(cluster, found.source, found.target, found.item),
@@ -142,6 +168,9 @@ async def trace(cluster: Cluster, request: TraceRequest) -> Verdict:
         reply=request.reply,
         inside=request.inside,
         udp=request.udp and bool(request.port),
+        looped=same_container(cluster, found.source.id, found.target.id),
+        original=original,
+        sockets=sockets or Survey(),
     )
     if path.barred is None:
         well = request.reply is not None and request.reply.well
@@ -200,11 +229,29 @@ async def translated_faults(
     return judge_translated(await _with_facts(cluster, path, item, search=True))
 
 
-async def from_own_host(cluster: Cluster, id_: EndpointId, family: int, port: int) -> Verdict:
-    """Have an endpoint's host probe the endpoint's TCP port. ``family`` is the address length, 4 or 16."""
+def open_ports(request: TraceRequest, end: End) -> list[int]:
+    """Return the ports on which an endpoint listens, or an empty list if meshctl did not inspect it."""
+    return request.inside.get(end.id, Survey()).open_ports(end.ip)
+
+
+def command_for(request: TraceRequest, source: End) -> str:
+    """Return the command that repeats a trace to a TCP port on any host."""
+    return shell.meshctl("trace", source.id[:12] or request.source, request.target, "--port", request.port)
+
+
+async def from_own_host(
+    cluster: Cluster, id_: EndpointId, family: int, port: int, original: str, sockets: Survey | None
+) -> Verdict:
+    """Have an endpoint's host probe the endpoint's TCP port. ``family`` is the address length, 4 or 16.
+
+    For ``original`` and ``sockets``, see Path.
+    """
     item = networks.by_id(cluster, cluster.endpoints[id_].network)
     path = _path(cluster, end_of(cluster, id_, family), end_of(cluster, id_, family), item)
-    return judge(await _with_facts(cluster, msgspec.structs.replace(path, port=port), item, search=True))
+    path = msgspec.structs.replace(
+        path, port=port, looped=True, original=original, sockets=sockets or Survey()
+    )
+    return judge(await _with_facts(cluster, path, item, search=True))
 
 
 async def ping(cluster: Cluster, request: PingRequest) -> Verdict:
@@ -468,6 +515,8 @@ def _host_end(tables: Tables, host: HostId) -> End:
 
 def _barred(tables: Tables, source: EndpointId, target: EndpointId) -> tuple[str, str] | None:
     """Return the reason and remedy if two endpoints are isolated from each other, or else None."""
+    if same_container(tables, source.hex(), target.hex()):
+        return None
     one, other = tables.endpoints[source], tables.endpoints[target]
     mine, theirs = (tables.networks.shown(each.network) or text_id(each.network) for each in (one, other))
     if one.network != other.network:

@@ -32,7 +32,9 @@ class _Translated(Journey):
             yield from causes.changed(place, out, what, traffic)
             yield from causes.rewritten(place, out, what)
             yield from causes.legacy(place, inside, what, own, *NOT_OUTPUT)
-            yield from causes.misrouted(place, inside.routes.get("out"))
+            # A route via the network's gateway is right, even if the gateway does not answer.
+            if (route := inside.routes.get("out")) and (not route.gateway or route.gateway != path.gateway):
+                yield from causes.misrouted(place, route)
             yield from causes.traffic_control(place, [device], what)
         yield from causes.changed(host, seen, what, traffic, "notrack")
         yield from causes.dropped(host, seen, what, traffic)

@@ -87,8 +87,11 @@ def _trace(
     asked: dict[str, Any] = {"from": source, "to": target}
     ends = client.get("trace", **asked)
     asked |= {"port": port or ends.get("port") or 0} | ({"udp": True} if udp else {})
+    # An older daemon omits "behind", and rejects the query field "port".
+    if "behind" in ends and asked["port"] and not udp and not ends["target"]["id"]:
+        ends = client.get("trace", **asked)
     if ends.get("watch_s"):
-        return ends, None, _watch_client(client, ends, asked)
+        return ends, None, _watch_client(client, ends, asked | {"inside": evidence.sockets_behind(ends)})
     with evidence.collected(ends, asked["port"], udp=udp) as fields:
         try:
             found = client.post("trace", body=asked | fields)[1]

@@ -9,7 +9,7 @@ import os
 import re
 import subprocess
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Container, Iterator, Mapping
 from contextlib import AbstractContextManager, ExitStack, closing, contextmanager, nullcontext, suppress
 from functools import partial
 from ipaddress import ip_address
@@ -78,7 +78,19 @@ def collected(ends: Mapping[str, Any], port: int, *, udp: bool = False) -> Itera
         if takes_surveys and any(entered.values()) and not works:
             with progress("inspecting the containers"), _probes_for_remote_source(ends, port, udp=udp):
                 fields["inside"] = _survey(entered, source, target, port, udp=udp)
+        if not works and (sockets := sockets_behind(ends, fields.get("inside", {}))):
+            fields["inside"] = fields.get("inside", {}) | sockets
         yield fields
+
+
+def sockets_behind(ends: Mapping[str, Any], inspected: Container[str] = ()) -> dict[str, Any]:
+    """List the TCP listeners of the local containers behind a published port or a service, by endpoint id."""
+    found: dict[str, Any] = {}
+    for end in ends.get("behind", ()) if os.geteuid() == 0 else ():
+        if end["id"] not in inspected:
+            with probe.namespace_of(end) as within:
+                found |= _survey({end["id"]: within}, ends["source"], end, 0, udp=False, only_sockets=True)
+    return found
 
 
 @contextmanager
@@ -160,6 +172,7 @@ def _survey(
     *,
     udp: bool,
     dns_name: str = "",
+    only_sockets: bool = False,
 ) -> dict[str, Any]:
     """Inspect the source's and the target's containers, and return the results by endpoint id.
 
@@ -177,6 +190,7 @@ def _survey(
                 "serves": end is target,
                 "udp": udp,
                 "name": dns_name,
+                "only_sockets": only_sockets,
             }
             command = [sys.executable, "-P", "-m", SURVEY_MODULE, json.dumps(inquiry)]
             start = partial(

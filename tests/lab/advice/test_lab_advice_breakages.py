@@ -78,7 +78,7 @@ def test_the_command_printed_for_the_other_host_names_the_cause(site, name, caus
 @pytest.mark.long
 def test_a_service_that_listens_only_on_localhost_is_told_from_one_that_is_not_running(site):
     trace = "web near --port 81"
-    assert site.trace(trace)["verdict"] == "nothing listens on port 81 of near"
+    assert site.trace(trace)["verdict"] == "nothing listens on port 81 of near, which listens only on port 80"
     with site.serving("near", "127.0.0.1", 81):
         found = site.trace(trace)
         assert found["verdict"].endswith("the service listens only on 127.0.0.1")

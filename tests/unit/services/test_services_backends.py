@@ -254,7 +254,7 @@ async def test_dns_gives_the_services_address_and_on_request_its_backends(autoju
 
 
 async def test_trace_shows_the_port_mapping_if_a_backend_refuses(autojump_clock, monkeypatch):
-    async def refused(cluster, request):
+    async def refused(cluster, request, *_):
         step = Step("port", "wrong", f"nothing listens on port {request.port}", "host1", "start it")
         return Verdict(False, step.detail, step.remedy, [step])
 
@@ -301,7 +301,7 @@ async def test_trace_lists_the_backends_and_why_each_is_out(autojump_clock, monk
 
 
 async def test_trace_does_not_blame_a_backends_stopped_daemon(autojump_clock, monkeypatch):
-    async def stopped(cluster, request):
+    async def stopped(cluster, request, *_):
         step = Step("daemon", "wrong", "no daemon runs", "host2", "start it")
         return Verdict(False, step.detail, step.remedy, [step])
 
@@ -314,8 +314,8 @@ async def test_trace_does_not_blame_a_backends_stopped_daemon(autojump_clock, mo
 
 async def test_trace_checks_only_the_port_of_a_backend_that_is_also_the_client(autojump_clock, monkeypatch):
     async def own(*_):
-        steps = [Step("container", "wrong", "no answer"), Step("port", "wrong", "nothing listens")]
-        return Verdict(False, "no answer", "", steps)
+        steps = [Step("port", "wrong", "nothing listens")]
+        return Verdict(False, "nothing listens", "", steps)
 
     monkeypatch.setattr(traced.trace, "from_own_host", own)
     async with running(monkeypatch) as site:
