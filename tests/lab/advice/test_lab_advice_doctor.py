@@ -164,8 +164,14 @@ def test_a_blocked_gossip_port_is_told_from_a_host_that_is_off(site, attach):
     wait_for("the new endpoint is reached", NOTICED_S, lambda: site.flows(f"web {new.v4}"))
 
 
+@pytest.fixture(scope="module")
+def tunnels(lab2):
+    with wireguard.on_hosts(*lab2.hosts):
+        yield
+
+
 @pytest.mark.remedy("tunnel-down")
-def test_encrypted_traffic_flows_once_the_printed_setting_has_a_free_port(lab2, new_network, attach):
+def test_encrypted_traffic_flows_once_the_printed_setting_has_a_free_port(lab2, tunnels, new_network, attach):
     one, two = lab2.hosts
     taken, free = 17950, 17951
 
@@ -177,7 +183,7 @@ def test_encrypted_traffic_flows_once_the_printed_setting_has_a_free_port(lab2, 
     def flows():
         return ping(here.ns, there.v4).received > 0
 
-    with wireguard.on_hosts(one, two), socket_in(two.ns, two.address, "udp") as other_program:
+    with socket_in(two.ns, two.address, "udp") as other_program:
         network = new_network("--encrypted")
         here, there = attach(one, network), attach(two, network)
         wait_for("the path works", NOTICED_S, flows)
