@@ -207,7 +207,7 @@ IN_CONTAINERS = {
     ),
     "far reset, traced to itself": nft(
         "db", "inet", "input", "tcp dport 80 reject with tcp reset", "port 80 of db are refused", "db db --port 80"
-    ).says("with ss -ltn and", ("db", "ss -ltn", ":80 "), ("db", "nft list ruleset", "dport 80 reject")),
+    ).says("; if nothing listens", ("host2", TRACE_THERE, "db drops its own packets.*reject with tcp reset")),
     "sender's tc filter": diverted("web", "eth0", "egress", "dst {db}", "unknown: .* do not leave web; suspected: a tc filter").says(
         "look for what diverts the packets", ("web", "tc .*", "Redirect to device lo")
     ),

@@ -102,7 +102,7 @@ def test_answers_that_are_lost_beyond_the_host_are_no_success(site):
 def test_a_refusal_by_the_container_is_no_success(site):
     run(site, f"host2: meshctl attach blue --netns {site.lab.container('idle')} --name idle --publish 81:80")
     found = watched(site, TRACE.replace("8080", "81"), on="host2")
-    assert found["verdict"].startswith("host2 forwards port 81 to port 80 of idle, but")
+    assert found["verdict"].startswith("host2 forwards port 81 to port 80 of idle, but nothing listens")
 
 
 def test_the_hints_lead_to_a_trace_that_sees_a_healthy_client_connect(site):
