@@ -226,6 +226,7 @@ class Silence(msgspec.Struct, frozen=True):
     remedy: str = ""
     host_runs: bool = False  # the host's kernel answers, so only its daemon is at fault
     timed_out: bool = False  # a connection to the daemon's port got no answer at all
+    isolated: bool = False  # the other hosts do not answer either, so the asking host is probably at fault
 
 
 class Reply(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

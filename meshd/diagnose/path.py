@@ -563,10 +563,13 @@ def _service(path: Path) -> Iterator[Step]:
         survey = path.survey(end)
         route, bridge = survey.routes.get(f"to {end.id}"), survey.devices.get("bridge")
         yield from causes.past_bridge(Place(end.host_name), route, bridge, path.subnet, path.network)
+        devices = [survey.devices.get(f"port {end.id}"), bridge]
         what = f"{end.name} does not answer its own host"
         if path.port and answer == "silent":
             what += f": a firewall in {end.name} or on {end.host_name} may drop {path.service}"
             what += ", or its backlog may be full"
+        if suspects := causes.suspects((end.host_name, device) for device in devices):
+            what += f"; suspected: {', '.join(suspects)}"
         yield Step("answer", "wrong", what, end.host_name, remedy)
     elif path.of(end).answer == "answered":
         yield Step("answer", "ok", f"{end.name} answers its own host", end.host_name)
@@ -599,6 +602,8 @@ def _silent_daemons(path: Path, state: State) -> Iterator[Step]:
             )
             remedy = f"open UDP and TCP port {port} between the hosts; to check meshd, "
             remedy += restart_if_hung(end.host_name)
+        elif found.isolated:
+            pass  # the notes below would blame the silent host
         elif route is not None and route.neighbour == "failed" and not route.gateway:
             why += (
                 f"; {other.host_name} cannot even resolve its MAC, so it is off, its link is down, "
@@ -626,9 +631,8 @@ def _reply(path: Path, steps: list[Step]) -> Iterator[Step]:
     reply, source, target = path.reply, path.source, path.target
     if reply is None:
         yield from _unexplained(path, steps)
-        command = shell.meshctl("trace", source.name, target.name, *journey.port_options(path))
-        how = f"for a proof, as root on {source.host_name}: {command}"
-        yield Step("reply", "unknown", "not tried: it takes root on that host", source.host_name, how)
+        to = target.ip if ":" in target.ip else target.name  # a name would select IPv4
+        yield not_tried(source, to, *journey.port_options(path))
     elif reply.well:
         covers = " with a TCP handshake; no request was sent" if path.port and not path.udp else ""
         yield Step("reply", "ok", f"{target.name} answers {source.name}{covers}", source.host_name)
@@ -652,6 +656,12 @@ def _reply(path: Path, steps: list[Step]) -> Iterator[Step]:
             if explained
             else _unknown(path, "reply", what, steps)
         )
+
+
+def not_tried(source: End, *arguments: object) -> Step:
+    """Report that the source sent no probe. ``arguments`` follow FROM in the command that sends one."""
+    how = f"for a proof, as root on {source.host_name}: {shell.meshctl('trace', source.name, *arguments)}"
+    return Step("reply", "unknown", "not tried: it takes root on that host", source.host_name, how)
 
 
 def _untested(path: Path) -> list[Step]:

@@ -15,7 +15,7 @@ from meshd import shell
 from meshd.diagnose.evidence import Question, decode
 from meshd.diagnose.facts import LOSS_MIN, HexId, Silence
 from meshd.diagnose.known import CONNECT_S, connect
-from meshd.diagnose.path import restart_if_hung
+from meshd.diagnose.path import AWAY, restart_if_hung
 from meshd.errors import BadRequest, MeshdError
 from meshd.hosts import queries
 from meshd.kernel.firewall.packetwatch import PROBE_PORT
@@ -79,7 +79,7 @@ class Hosts:
                 elif closed is None and host not in self.through and isinstance(error, queries.Unanswered):
                     self.silent[host] = _hung(self._cluster, bytes.fromhex(host))
                 elif closed is not None and closed.timed_out:
-                    self.silent[host] = await _only_port_blocked(self._cluster, bytes.fromhex(host)) or closed
+                    self.silent[host] = await _explain_timeout(self._cluster, bytes.fromhex(host), closed)
                 else:
                     self.silent[host] = closed or Silence(error.what, error.hint)
 
@@ -173,6 +173,33 @@ async def _closed(cluster: Cluster, host: HostId) -> Silence | None:
         )
         return Silence(f"{name} is off or cut off: {address} does not answer", remedy, timed_out=True)
     return None
+
+
+async def _explain_timeout(cluster: Cluster, host: HostId, closed: Silence) -> Silence:
+    """Refine ``closed``, a timeout of ``host``, by testing its other ports and a few other hosts."""
+    members = sorted(cluster.members.values(), key=lambda each: each.state != State.ALIVE)
+    peers = [each.id for each in members if str(each.state) not in AWAY and each.id not in cluster.forgotten]
+    others = [each for each in peers if each not in (cluster.me, host)][:RELAYS_TRIED]
+    silent: list[HostId] = []
+
+    async def test(other: HostId) -> None:
+        if (found := await _closed(cluster, other)) is not None and found.timed_out:
+            silent.append(other)
+
+    async with trio.open_nursery() as nursery:
+        for other in others:
+            nursery.start_soon(test, other)
+        blocked = await _only_port_blocked(cluster, host)
+    if blocked is not None or len(silent) < len(others):
+        return blocked or closed
+    me, name = cluster.host_name(cluster.me), cluster.host_name(host)
+    here = f"on {me} (its link, a firewall, or another machine with its address)"
+    if not others:  # with two hosts, silence does not show which of them is at fault
+        return msgspec.structs.replace(closed, why=f"{closed.why}, unless the fault is {here}")
+    names = ", ".join([name, *map(cluster.host_name, others)])
+    why = f"none of the hosts tried ({names}) answers {me}, so the fault is probably {here}"
+    remedy = f"test this host from another one, on {name}: {shell.meshctl('ping', me)}"
+    return Silence(why, remedy, timed_out=True, isolated=True)
 
 
 async def _only_port_blocked(cluster: Cluster, host: HostId) -> Silence | None:

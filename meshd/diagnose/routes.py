@@ -79,6 +79,7 @@ async def _trace(call: Call, body: trace.TraceRequest) -> Verdict:
     if (outside := await clients.ends(call.cluster, body.source, body.target)) is not None:
         return await clients.diagnose(call.cluster, body, outside)
     verdict = await paused.review(call.cluster, body, await policy.diagnose(call.cluster, body))
+    verdict = await services.warn_if_remote(call.cluster, body, verdict)
     return await clients.qualify(call.cluster, body, verdict)
 
 

@@ -9,7 +9,7 @@ from meshd import shell
 from meshd.diagnose import published, trace
 from meshd.diagnose.backends import missing, with_mapping
 from meshd.diagnose.facts import End, Step, Survey, Verdict
-from meshd.diagnose.path import listens_only
+from meshd.diagnose.path import listens_only, not_tried
 from meshd.diagnose.trace import Ends, TraceRequest
 from meshd.errors import BadRequest
 from meshd.model import EndpointId, Service, text_id, text_ip
@@ -119,7 +119,26 @@ async def diagnose(cluster: Cluster, request: TraceRequest) -> Verdict:
             )
         what += "; the cause is unknown: nothing wrong was found with the backends examined"
         return _wrong(steps, "reply", what, f"on {source.host_name}: meshctl doctor; meshctl diff")
-    return Verdict(True, f"nothing wrong was found up to {there}", "", steps)
+    last = not_tried(source, request.target, "--port", port)
+    if not port:  # the service's own address cannot be probed from any host
+        udp = next(iter(spec.port_maps(service.ports))).target
+        last = not_tried(source, text_id(active[0].id)[:12], "--port", udp, "--udp")
+        last = msgspec.structs.replace(last, detail="not tried: only a backend's UDP port can be tested")
+    return Verdict(True, f"nothing wrong was found up to {there}", last.remedy, [*steps, last])
+
+
+async def warn_if_remote(cluster: Cluster, request: TraceRequest, verdict: Verdict) -> Verdict:
+    """Add to a failed trace that the source sent no probe, if the source is on another host."""
+    if verdict.ok or request.reply is not None:
+        return verdict
+    source = (await ends(cluster, request.source, request.target)).source
+    if source.host == cluster.me.hex():
+        return verdict
+    options = ("--port", request.port, *["--udp"] * request.udp) if request.port else ()
+    what = f"no probe was sent from {source.name} itself, so this trace may have missed the cause"
+    step = msgspec.structs.replace(not_tried(source, request.target, *options), state="warn", detail=what)
+    steps = [each for each in verdict.steps if (each.step, each.state) != ("reply", "unknown")]
+    return msgspec.structs.replace(verdict, steps=[*steps, step])
 
 
 def _none_ready(

@@ -376,6 +376,10 @@ async def _find(cluster: Cluster, source: str, target: str) -> _Found:
         return _Found(*_pair(cluster, from_id, to_id, ip), item, _barred(cluster, from_id, to_id))
     if ip is None:
         hint = _removed(cluster, target) or "meshctl endpoint ls lists them; or give an address"
+        if "." in target and on[from_id].host != cluster.me:
+            client = end_of(cluster, from_id)
+            hint += f". A DNS name is resolved only as root on {client.host_name}: "
+            hint += shell.meshctl("trace", client.name, target[:253])
         if name := _failed_host(cluster):
             hint += f". New endpoints on {name} are not known here, because gossip does not reach that host: "
             hint += shell.meshctl("ping", name)

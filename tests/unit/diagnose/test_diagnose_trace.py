@@ -211,7 +211,7 @@ async def test_a_host_that_falls_silent_is_asked_no_more(site, at, asked):
     ],
 )
 async def test_a_connection_tells_why_a_host_is_silent(site, autojump_clock, ip, outcome, verdict):
-    site.one.node.address_of = lambda _: Address(ip, 7002) if ip else None
+    site.one.node.address_of = lambda host: Address(ip, 7002) if ip and host == site.two.me else None
     site.one.members[site.two.me].rtt_s = 0.5
     site.answers["host2", BEGIN], site.tcp.outcome = Unavailable("too old"), outcome
     found = await site.ping("host2")
