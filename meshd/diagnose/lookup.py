@@ -3,8 +3,8 @@
 import msgspec
 
 from meshd import shell
-from meshd.diagnose import trace
-from meshd.diagnose.facts import End, Step, Verdict
+from meshd.diagnose import causes, trace
+from meshd.diagnose.facts import End, Seen, Step, Survey, Verdict
 from meshd.diagnose.journey import DNS_PORT
 from meshd.diagnose.trace import Lookup, TraceRequest
 from meshd.dns import outage
@@ -51,6 +51,9 @@ async def diagnose(cluster: Cluster, request: TraceRequest, lookup: Lookup) -> V
         queries = msgspec.structs.replace(request, port=DNS_PORT, udp=True)
         target, to = End(f"its resolver {resolver}", resolver), [(each, NAME_PORT) for each in NAME_SERVERS]
         faults = await trace.translated_faults(cluster, queries, source, target, to, upstream)
+        # Any other resolver may be the VPN's own, whose queries belong in the tunnel.
+        if not faults and resolver in (*NAME_SERVERS, *server.redirected):
+            faults = _diverted(source, request.inside.get(source.id, Survey()))
     # A resolver that is silent about one name may only be waiting for that domain's name servers.
     if faults and not (faults[0].step == "resolver" and await outage.any_answers(upstream)):
         step = msgspec.structs.replace(faults[0], detail=f"{symptom}: {faults[0].detail}")
@@ -83,3 +86,14 @@ async def diagnose(cluster: Cluster, request: TraceRequest, lookup: Lookup) -> V
     else:
         detail += "which fails other queries too"
     return wrong(detail, remedy)
+
+
+def _diverted(source: End, inside: Survey) -> list[Step]:
+    """Report a routing rule, such as a VPN client's, that sends unanswered queries out of another device."""
+    route, device = inside.routes.get("out"), inside.devices.get("interface")
+    if route is None or device is None or inside.seen.get("in", Seen()).stages:
+        return []
+    if not route.rule or route.kind != "unicast" or route.device == device.name:
+        return []
+    why = f"although meshd answers the queries to that resolver on {device.name}"
+    return [causes.wrong_route(causes.Place.of(source), route, why)]

@@ -136,6 +136,10 @@ def _trace_dns_name(
     address = next(iter(fields["pinned"]), fields["address"])
     found = _trace(client, source, address, port, udp=udp)[2]
     found["steps"].insert(0, _name_step(end, f"{end['name']} resolves {name} to {address}"))
+    if not found["ok"] and not fields["pinned"]:
+        bare = name.lower().removesuffix(".mesh.internal")
+        if any(each["name"] == bare and address in each["addresses"] for each in client.get("dns")):
+            found["verdict"] += f"; the address {address} comes from the static name {bare} (meshctl dns ls)"
     return found
 
 

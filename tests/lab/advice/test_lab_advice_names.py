@@ -21,6 +21,9 @@ RESTART = "host1: systemctl restart meshd"
 CUT, MEND = rule("lan", "inet", "input", "udp dport 53 drop")
 UPSTREAM = f"""host1: printf '\\n[dns]\\nupstream = ["{SECOND}"]\\n' >>{{0}}"""
 NO_UPSTREAM = lines("host1: sed -i '/^.dns.$/d; /^upstream/d' {config}", RESTART)
+VPN = """web: ip tuntap add tun0 mode tun; ip address add 10.8.0.2/24 dev tun0; ip link set tun0 up
+web: ip route add default dev tun0 table 51820; ip rule add not fwmark 51820 table 51820 pref 100"""
+NO_VPN = "web: ip link del tun0; for pref in 99 99 100; do ip rule del pref $pref; done"
 
 
 @pytest.fixture(scope="module")
@@ -99,6 +102,10 @@ CASES = {
         "test that resolver on (host1): (dig .*)", "{0}: {1} +time=1", shows="192.0.2.254#53: connection refused",
         repair=f"web: echo nameserver {MESHD} >{{resolv_conf}}",
     )),
+    "VPN client": (FIRST, Case(
+        lines(VPN, "web: ip rule add pref 99 to {db} lookup main"), WWW, f"packets for {FIRST} out of tun0 .*ip rule 100",
+        "in web's network namespace on host1, exempt these packets from that rule: (.*)", "web: {0}", NO_VPN,
+    )),
     "internal network": (FIRST, Case(
         lines(
             "host1: meshctl network create red --internal", "host1: meshctl attach red --netns {spare_ns} --name spare",
@@ -136,6 +143,23 @@ def test_a_late_answer_is_no_failure(site, resolvers, name, fault):
     finally:
         run(site, fault[1])
     assert step["detail"] == f"web resolves {name}.example to {ANSWERS[resolvers[-1]]}"
+
+
+@pytest.mark.parametrize("name", ["legacy.lan", "Legacy.lan.mesh.internal"])
+def test_a_dead_address_is_attributed_to_its_static_name(site, name):
+    use(site, FIRST)
+    trace = f"trace web {name}"
+    try:
+        run(site, "host1: meshctl dns add legacy.lan 192.0.2.99")
+        wait_for("the name resolves", NOTICED_S, lambda: ask(site, name) == ["192.0.2.99"])
+        verdict = diagnosis(site, trace)["verdict"]
+        listing = re.search(r"192.0.2.99 comes from the static name legacy.lan \((.*)\)", verdict)
+        assert listing, verdict
+        assert re.search("legacy.lan +192.0.2.99", run(site, f"host1: {listing[1]}"))
+        run(site, f"host1: meshctl dns rm legacy.lan; meshctl dns add legacy.lan {SECOND}")
+        wait_for("the corrected name works", NOTICED_S, lambda: diagnosis(site, trace)["ok"])
+    finally:
+        run(site, "host1: meshctl dns rm legacy.lan", check=False)
 
 
 def alarm(site, start):

@@ -3,7 +3,7 @@
 import pytest
 
 from meshd.diagnose import lookup, trace
-from meshd.diagnose.facts import Step
+from meshd.diagnose.facts import Device, Route, Step, Survey
 from meshd.diagnose.trace import Lookup, TraceRequest
 from meshd.dns import outage, server
 from meshd.endpoints.request import AttachRequest, Netns
@@ -54,3 +54,22 @@ async def test_the_name_servers_alarm_explains_a_cluster_name():
     found = await explained(host, "db.blue.mesh.internal", "silent")
     assert found.verdict.endswith("as a firewall drops the queries")
     assert found.remedy == "on host1, run: open it"
+
+
+@pytest.mark.parametrize(
+    ("resolver", "device", "blamed"),
+    [("169.254.53.53", "tun0", True), ("169.254.53.53", "eth0", False), ("10.8.0.1", "tun0", False)],
+)
+async def test_a_routing_rule_is_blamed_if_it_diverts_queries_from_meshd(
+    monkeypatch, resolver, device, blamed
+):
+    async def no_faults(*_):
+        return []
+
+    monkeypatch.setattr(trace, "translated_faults", no_faults)
+    host = await host_with_web()
+    route = Route(resolver, "unicast", device, prefix="0.0.0.0/0", table=51820, rule=100)
+    survey = Survey(devices={"interface": Device("eth0")}, routes={"out": route})
+    request = TraceRequest("web", resolver, inside={id_.hex(): survey for id_ in host.endpoints})
+    found = await lookup.diagnose(host, request, Lookup("db.blue.mesh.internal"))
+    assert found.remedy.endswith(f"ip rule add pref 99 to {resolver} lookup main") == blamed
