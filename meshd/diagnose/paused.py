@@ -1,4 +1,4 @@
-"""Corrects a trace's verdict if a container on the path is paused.
+"""Corrects a trace's verdict if a container on the path is paused, or fails Docker's health check.
 
 The kernel answers pings and completes TCP handshakes for a paused container, so the probes alone find no
 fault, or only a full accept queue. Docker reports a pause, and all hosts see it in the endpoint's record. For
@@ -16,7 +16,7 @@ from meshd.config import DockerSettings
 from meshd.diagnose import published, services, trace
 from meshd.diagnose.causes import Place
 from meshd.diagnose.facts import End, Step, Survey, Verdict
-from meshd.diagnose.trace import TraceRequest
+from meshd.diagnose.trace import Ends, TraceRequest
 from meshd.errors import MeshdError
 from meshd.hosts import queries
 from meshd.runtime.cluster import Cluster
@@ -25,21 +25,33 @@ from meshd.services.table import ServiceTable
 from meshd.state.readiness import Health
 
 QUERY = "docker-unpause"  # asks an endpoint's host for the command that unpauses the endpoint's container
+HEALTH_QUERY = "docker-health-log"  # asks it for the command that shows the container's health log
 ANSWERED_WITHIN_S = 2.0
 # The failed steps that a pause explains. Any other failed step is a second fault, with evidence of its own.
 SYMPTOMS = ("container", "answer", "reply", "backends", "application", "published")
 CONTAINER_ID = re.compile(r"(?P<podman>libpod-)?(?P<id>[0-9a-f]{12})[0-9a-f]{52}")  # in a cgroup's path
 
 
-def unpause(settings: DockerSettings, container: str) -> str:
-    """Return the command that unpauses a container of the Docker engine that ``settings`` names."""
+def _docker(settings: DockerSettings, *arguments: str) -> str:
+    """Return a command for the Docker engine that ``settings`` names."""
     engine = () if settings.socket == DockerSettings().socket else ("--host", f"unix://{settings.socket}")
-    return shell.command("docker", *engine, "unpause", container)
+    return shell.command("docker", *engine, *arguments)
+
+
+def unpause(settings: DockerSettings, container: str) -> str:
+    """Return the command that unpauses a container."""
+    return _docker(settings, "unpause", container)
+
+
+def health_log(settings: DockerSettings, container: str) -> str:
+    """Return the command that shows the results of a container's last health checks."""
+    return _docker(settings, "inspect", "--format", "{{json .State.Health}}", container)
 
 
 async def review(cluster: Cluster, request: TraceRequest, verdict: Verdict) -> Verdict:
     """Return ``verdict`` with a step for each paused end of the path. Raises NotFound, Conflict."""
     ends = await services.ends(cluster, request.source, request.target)
+    verdict = await _with_health_log(cluster, ends, verdict)
     steps = verdict.steps
     if ends.source.id != ends.target.id and (source := await _reported(cluster, ends.source)):
         steps = [*steps, _as_warning(source)]
@@ -66,6 +78,30 @@ async def findings(cluster: Cluster) -> list[Finding]:
     ]
     by_command = {step.command: step for step in steps if step is not None}
     return [Finding("paused", WARN, step.detail, step.command) for step in by_command.values()]
+
+
+async def _with_health_log(cluster: Cluster, ends: Ends, verdict: Verdict) -> Verdict:
+    """Point to Docker's health log if a service has no ready backend, and one fails Docker's health check."""
+    if verdict.verdict != f"no backend of service {ends.target.name} is ready":  # no cause is named yet
+        return verdict
+    table = cluster.part(ServiceTable)
+    backends = [
+        each
+        for id_, service in table.on(cluster.endpoints[bytes.fromhex(ends.source.id)].network).items()
+        if service.name == ends.target.name
+        for each in table.backends(id_)
+    ]
+    failing = [each for each in backends if each.endpoint.health == Health.UNHEALTHY]
+    if not failing or any(each.endpoint.draining for each in backends):
+        return verdict
+    backend, command = min(failing, key=lambda each: each.endpoint.name), ""
+    with suppress(MeshdError), trio.move_on_after(ANSWERED_WITHIN_S):
+        command = await queries.ask(cluster, backend.endpoint.host, HEALTH_QUERY, backend.id, str)
+    name, host = backend.endpoint.name, cluster.host_name(backend.endpoint.host)
+    remedy = f"on {host}, repair {name} or its HEALTHCHECK; Docker's health log shows why the check fails"
+    remedy += f": {command}" if command else ""
+    step = msgspec.structs.replace(verdict.steps[-1], remedy=remedy)
+    return Verdict(False, verdict.verdict, remedy, [*verdict.steps[:-1], step])
 
 
 def _as_warning(step: Step) -> Step:

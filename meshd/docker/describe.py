@@ -38,6 +38,7 @@ class Describer:
         self._cluster = cluster
         self._problems: dict[EndpointId, str] = {}
         self.paused: dict[EndpointId, str] = {}  # Docker's name for the container of each paused endpoint
+        self.unhealthy: dict[EndpointId, str] = {}  # the same for containers that fail their health check
 
     async def apply(self, described: Sequence[ContainerFacts]) -> None:
         """Update one container's endpoints, skipping those on networks that meshd does not manage."""
@@ -48,6 +49,10 @@ class Describer:
         container = next(iter(found.values()))
         self.paused = {k: v for k, v in self.paused.items() if k in cluster.endpoints and k not in found}
         self.paused |= dict.fromkeys(found, container.paused) if container.paused else {}
+        self.unhealthy = {
+            k: v for k, v in self.unhealthy.items() if k in cluster.endpoints and k not in found
+        }
+        self.unhealthy |= dict.fromkeys(found, container.unhealthy) if container.unhealthy else {}
         on = {id_: cluster.endpoints[id_].network for id_ in found}
         networks = {id_: cluster.networks[on[id_]] for id_ in found if on[id_] in cluster.networks}
         meaning = containerlabels.interpret(container.labels or {}, networks)

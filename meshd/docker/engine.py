@@ -59,6 +59,7 @@ class ContainerFacts(msgspec.Struct, frozen=True, omit_defaults=True):
     health: str = ""  # the container's health, as a value of readiness.Health
     mac: str = ""  # the interface's MAC; identifies the endpoint if meshd has lost Docker's id for it
     paused: str = ""  # the container's name in Docker, if the container is paused
+    unhealthy: str = ""  # the container's name in Docker, if the container fails its health check
 
 
 class Plugged(msgspec.Struct, frozen=True):
@@ -216,10 +217,11 @@ async def _inspect(path: str, container: str, version: int) -> _Running:
     status = found.State.Health.Status if found.State.Health else ""
     labels, checked = await _own_labels(path, found), status if status in HEALTH else ""
     paused = found.Name.removeprefix("/") if found.State.Paused else ""
+    unhealthy = found.Name.removeprefix("/") if checked == Health.UNHEALTHY else ""
     health = Health.PAUSED if paused else checked
     endpoints = [
         ContainerFacts(
-            each.EndpointID, *_names(found, each), version, labels, health, each.MacAddress, paused
+            each.EndpointID, *_names(found, each), version, labels, health, each.MacAddress, paused, unhealthy
         )
         for each in (found.NetworkSettings.Networks or {}).values()
         if each.EndpointID

@@ -25,6 +25,10 @@ def _hooks(cluster: Cluster) -> Hooks:
         container = names.describer.paused.get(queries.read(body, bytes))
         return paused.unpause(cluster.settings.docker, container) if container else ""
 
+    async def health_log(body: bytes) -> str:
+        container = names.describer.unhealthy.get(queries.read(body, bytes))
+        return paused.health_log(cluster.settings.docker, container) if container else ""
+
     on_record: dict[int, Callable[[Change], None]] = {
         Kind.ATTACHMENT: attachment_changed,
         Kind.NETWORK: sync.network_changed,
@@ -37,7 +41,7 @@ def _hooks(cluster: Cluster) -> Hooks:
         on_record=on_record,
         tasks=[names.run],
         jobs=jobs,
-        queries={paused.QUERY: unpause},
+        queries={paused.QUERY: unpause, paused.HEALTH_QUERY: health_log},
     )
 
 

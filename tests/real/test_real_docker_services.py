@@ -1,5 +1,6 @@
 """Labels, health and service names of real Docker containers."""
 
+import json
 from contextlib import ExitStack
 
 import pytest
@@ -7,6 +8,7 @@ from realdocker import IMAGE, image
 
 from meshctl.lab.host import SETTLE_S, wait_for
 from meshd.plan.names import NAME_SERVERS
+from tests.lab.advice.site import advised
 
 pytestmark = pytest.mark.long
 
@@ -63,6 +65,34 @@ def test_dockers_health_status_and_stop_signal_take_a_container_out(pair):
     here.well("restart", "-t", "0", "app")
     wait_endpoint(there, "app", readiness="ready")
     here.well("rm", "-f", "app")
+
+
+def test_trace_prints_the_command_that_shows_why_dockers_health_check_fails(pair):
+    here, there = pair
+    here.host.stop()
+    here.host.configure(docker={"socket": str(here.socket)})
+    here.host.start()
+    check = ("--health-cmd", "echo not up; test -e /tmp/up", "--health-interval", "300ms")
+    here.run("sick", "blue", *check, "--label", "meshd.service=ward 80", command=("httpd", "-f"))
+    there.run("visitor", "blue", command=FOR_EVER)
+
+    def traced():
+        return json.loads(there.host.meshctl("-o", "json", "trace", "visitor", "ward").stdout)
+
+    try:
+        wait_endpoint(there, "visitor")
+        wait_for("the service exists", SETTLE_S, lambda: there.host.get("services"))
+        wait_for("trace prints the command", SETTLE_S, lambda: "--format" in traced()["remedy"])
+        command = advised(traced(), "Docker's health log shows why the check fails").partition(": ")[2]
+        assert command.startswith(f"docker --host unix://{here.socket} inspect ")
+        done = here.host.run("sh", "-c", command)
+        assert "not up" in done.stdout, done.stderr
+        here.well("exec", "sick", "sh", "-c", ">/tmp/up")
+        wait_for("the service answers", SETTLE_S, lambda: traced()["ok"])
+    finally:
+        here.well("rm", "-f", "sick")
+        there.well("rm", "-f", "visitor")
+        here.host.meshctl("service", "rm", "ward")
 
 
 def test_a_caller_beside_a_replica_gets_the_services_address_as_the_manual_says(pair):

@@ -2,12 +2,14 @@
 
 import pytest
 
-from meshd.diagnose import paused
+from meshd.diagnose import paused, services
 from meshd.diagnose.facts import Reply, Step, Survey, Verdict
 from meshd.diagnose.trace import TraceRequest
 from meshd.docker.containernames import ContainerNames
 from meshd.docker.engine import ContainerFacts
 from meshd.model import UNKNOWN_NETNS
+from meshd.services import manage
+from meshd.services.spec import ServiceRequest
 from meshd.state import readiness
 from tests.support.attaching import ask, made
 from tests.support.world import World, attach
@@ -96,3 +98,19 @@ async def test_doctor_lists_only_this_hosts_paused_containers(hosts):
     assert not await paused.findings(one)
     await pause(two, undo=True)
     assert not await paused.findings(two)
+
+
+@pytest.mark.parametrize(
+    ("container", "ending"),
+    [("shop-1", ": docker inspect --format '{{json .State.Health}}' shop-1"), ("", "why the check fails")],
+    ids=["known container", "unknown container"],
+)
+async def test_an_unhealthy_backend_leads_to_dockers_health_log(hosts, container, ending):
+    one, two = hosts
+    await manage.create(one, ServiceRequest(network="blue", name="web", ports=("80",)))
+    facts = ContainerFacts("e1", health="unhealthy", unhealthy=container)
+    await two.part(ContainerNames).describer.apply([facts])
+    request = TraceRequest("app", "web")
+    found = await paused.review(one, request, await services.diagnose(one, request))
+    assert found.remedy.startswith("on host2, repair web")
+    assert found.remedy.endswith(ending)

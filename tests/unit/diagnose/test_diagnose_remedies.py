@@ -9,7 +9,7 @@ from meshd.diagnose import ownrules
 from tests.lab.advice.breakages import BREAKAGES, REMEDIES, WARNINGS
 
 ONLY_SHOW = ("tc -s qdisc show dev", "ping -c 3", "df", "dig")
-NEED_A_RUNTIME = ("docker unpause", "podman unpause")  # executed in tests/real
+NEED_A_RUNTIME = ("docker", "podman unpause")  # executed in tests/real
 TESTS = Path(__file__).parents[2]
 MODULES = sorted(Path(meshd.diagnose.__file__).parent.glob("*.py"))
 REMEDY_AT = {
