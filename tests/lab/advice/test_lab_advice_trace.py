@@ -491,21 +491,15 @@ def test_the_name_server_answers_only_queries(site):
     assert site.trace(f"web 169.254.53.53 {remedy.partition('trace it with ')[2]}")["ok"]
 
 
-def test_an_internal_networks_container_reaches_a_resolver_outside_through_another_network(
-    site, new_network, joined, tmp_path
-):
-    made, resolv_conf = joined("host1", new_network("--internal"), "shut"), tmp_path / "resolv.conf"
-    resolv_conf.write_text("nameserver 203.0.113.9\n")
-    script = f"mount --bind {resolv_conf} /etc/resolv.conf; echo; exec sleep 100"
-    site.run("shut: ip route add 203.0.113.0/24 dev eth0 via 169.254.53.53 onlink", check=True)
-    with running(site, "shut", "unshare", "--mount", "--propagation", "private", "sh", "-ec", script):
-        advised(
-            failed(site, "shut www.example", "the network is internal"), "to a network that is not internal"
-        )
-    site.run("shut: ip route del 203.0.113.0/24", check=True)
-    site.host.json("attach", "blue", "--netns", made.path)
+def test_an_internal_networks_container_is_reached_through_another_network(site, new_network, joined):
+    network = new_network("--internal", "--subnet", "10.78.0.0/24")
+    made, bridge = joined("host1", network, "shut"), f"mo{site.host.get('networks', network)['id'][:8]}"
+    site.run(f"host1: ip route add 10.78.0.200 dev {bridge}", check=True)
+    found = failed(site, "web 10.78.0.200 --port 80", "the network is internal")
+    advised(found, "attach the container to a network that is not internal")
+    second = site.host.json("attach", "blue", "--netns", made.path)
     try:
-        flows(site, "shut 203.0.113.9")
+        flows(site, f"web {second['ips'][0].partition('/')[0]}")
     finally:
         site.host.json("detach", "blue", "--netns", made.path)
 
