@@ -1,5 +1,6 @@
 """What a host tells its operator and its service manager of itself."""
 
+import msgspec
 import pytest
 import trio
 
@@ -159,3 +160,14 @@ async def test_a_clock_that_nobody_sets_costs_no_session(autojump_clock):
     host.node.renew = lambda why, now: renewed.append(why)
     await look_every_second(rollback.Watch(host, rollback.Clocks(trio.current_time, trio.current_time)), 5)
     assert renewed == []
+
+
+async def test_a_peers_query_does_not_prolong_a_running_mtu_measurement(autojump_clock):
+    host, other = World(2).hosts
+    ends_at = [trio.current_time() + 1]
+    host.node.measure_path = lambda _peer, _now: ends_at.append(trio.current_time() + 5)
+    host.node.measuring = lambda _peer: trio.current_time() < ends_at[-1]
+    host.node.carries = lambda peer: 1384 if host.node.measuring(peer) else 1400
+    await trio.sleep(0.5)
+    assert await mtuwatch.narrowest(host, msgspec.json.encode(other.me)) == 1400
+    assert len(ends_at) == 1
