@@ -21,6 +21,7 @@ PLACEHOLDERS = {
     "DIR": "/",
     "FILE": "-",
     "PID": "1",
+    "PORT": "80",
     "$LXC_PID": "1",
 }
 """What stands for a value that a command checks; other words in capitals are names to it."""
