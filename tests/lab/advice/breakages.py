@@ -4,6 +4,7 @@
 namespace that it runs in: a host, a container, or `lan`.
 """
 
+import sys
 from typing import NamedTuple
 
 
@@ -85,6 +86,7 @@ NO_POLICY = "host1: ip route flush table 52\nhost1: ip rule del pref 5270\nhost1
 DROP_ALL = 'ingress bpf da bytecode "1,6 0 0 2"'
 HOSTS_ROUTE = "host1: ip route replace default via 192.0.2.254"
 TRACE_THERE = "meshctl trace [^;]*"
+FLUSH_CONNTRACK = f"{sys.executable} -c 'from pyroute2 import Conntrack; Conntrack().flush()'"
 STALE_SNAT = "POSTROUTING -s {subnet} -o eth0 -j SNAT --to-source 192.0.2.77"
 NAT_BETWEEN = nft("lan", "bridge", "forward", "ip saddr 192.0.2.1 udp dport 4789 ip saddr set 192.0.2.99", "")
 NARROW = link("lan", "p2", "mtu 1400", "mtu 1500", "the path from host1 to host2 carries 140. bytes")
@@ -329,6 +331,12 @@ ON_HOSTS = {
     "stale legacy snat": iptables("host1", "iptables-legacy", "nat", STALE_SNAT, "to 192.0.2.77 .*does not have that", FAR).says(
         "delete the NAT rule", ("host1", "iptables-legacy -t nat -S", "--to-source 192.0.2.77")
     ),
+    "snat of running gossip": Breakage(  # NAT rules see only a flow's first packet, so the probes pass no rule
+        "host1: iptables-nft -t nat -A POSTROUTING -o eth0 -p udp --dport 7947 -j SNAT --to-source 198.51.100.7\n"
+        "lan: nft 'table bridge site {{ chain c {{ type filter hook forward priority 0; udp dport 7947 drop; }}; }}'\n"
+        f"host1: {FLUSH_CONNTRACK}\nhost1: meshctl ping host2; true\nlan: nft delete table bridge site",
+        f"host1: iptables-nft -t nat -F\nhost1: {FLUSH_CONNTRACK}", "host1 rewrites UDP 7947", "ping host2",
+    ).says("delete the NAT rule", ("host1", "nft list ruleset", "198.51.100.7")),
     "host's default route": Breakage("host1: ip route del default", HOSTS_ROUTE, "host1 has no route to 203.0.113.9", FAR).says(
         "restore the default route"
     ),
