@@ -392,10 +392,12 @@ def test_a_renamed_device_gets_its_name_back_with_its_ports_and_stays_up(host):
         rename_by_hand(host, name, "mine0")
         assert host.kernel.apply([RenameLink("mine0", name)]) == []
     after = devices(host)
+
+    def kept(device):  # the kernel updates NO-CARRIER up to a second after the link comes up
+        return device["ifindex"], device.get("master"), set(device["flags"]) - {"NO-CARRIER"}
+
     for name in (BRIDGE, VXLAN):
-        assert (after[name]["ifindex"], after[name].get("master"), after[name]["flags"]) == (
-            before[name]["ifindex"], before[name].get("master"), before[name]["flags"],
-        )  # fmt: skip
+        assert kept(after[name]) == kept(before[name])
 
 
 def test_a_name_that_somebody_else_uses_is_not_taken_from_him(host):
