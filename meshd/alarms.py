@@ -42,8 +42,11 @@ class Alarm(msgspec.Struct, frozen=True):
     subject: str = ""  # distinguishes several active alarms of one kind; never a metric label
 
     @property
+    def advice(self) -> str:
+        """The hint followed by the remedy, or "" if the alarm has neither."""
+        return f"{self.hint or 'run'}: {self.remedy}" if self.remedy else self.hint
+
+    @property
     def text(self) -> str:
         """The whole alarm on one line, as ``meshctl status`` shows it."""
-        if self.remedy:
-            return f"{self.summary}; {self.hint or 'run'}: {self.remedy}"
-        return f"{self.summary}; {self.hint}" if self.hint else self.summary
+        return f"{self.summary}; {self.advice}" if self.advice else self.summary

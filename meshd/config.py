@@ -180,6 +180,11 @@ class DockerSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     sync_networks: bool = False
 
 
+def docker_host_options(socket: str) -> tuple[str, ...]:
+    """Return the options that point a printed command at the Docker engine on ``socket``."""
+    return () if socket == DockerSettings().socket else ("--host", f"unix://{socket}")
+
+
 class PoolSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """[pools]"""
 

@@ -55,8 +55,7 @@ async def obstacles(cluster: Cluster, host: HostId) -> tuple[Step, ...]:
 
 def _reported(cluster: Cluster, alarm: Alarm, step: str, state: facts.State = "wrong") -> Step:
     name = cluster.host_name(cluster.me)
-    detail, remedy = f"{name} reports: {alarm.summary}", alarm.text.removeprefix(f"{alarm.summary}; ")
-    return Step(step, state, detail, name, f"on {name}: {remedy}")
+    return Step(step, state, f"{name} reports: {alarm.summary}", name, f"on {name}: {alarm.advice}")
 
 
 def _shared_address(cluster: Cluster, ends: tuple[Member, Member]) -> Iterator[Step]:

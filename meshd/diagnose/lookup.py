@@ -38,7 +38,7 @@ async def diagnose(cluster: Cluster, request: TraceRequest, lookup: Lookup) -> V
 
     for alarm in cluster.alarms.active() if here and (inner or resolver in NAME_SERVERS) else ():
         if alarm.kind is ALARM:
-            advice = alarm.text.removeprefix(alarm.summary).removeprefix("; ") or "meshctl doctor"
+            advice = alarm.advice or "meshctl doctor"
             return wrong(f"{symptom}, as {alarm.summary}", f"on {source.host_name}, {advice}")
     if here and not inner and lookup.direct == "unknown" and not server.relays_for(source.ip):
         return wrong(

@@ -12,7 +12,7 @@ import msgspec
 import trio
 
 from meshd import shell
-from meshd.config import DockerSettings
+from meshd.config import DockerSettings, docker_host_options
 from meshd.diagnose import published, services, trace
 from meshd.diagnose.causes import Place
 from meshd.diagnose.facts import End, Step, Survey, Verdict
@@ -34,8 +34,7 @@ CONTAINER_ID = re.compile(r"(?P<podman>libpod-)?(?P<id>[0-9a-f]{12})[0-9a-f]{52}
 
 def _docker(settings: DockerSettings, *arguments: str) -> str:
     """Return a command for the Docker engine that ``settings`` names."""
-    engine = () if settings.socket == DockerSettings().socket else ("--host", f"unix://{settings.socket}")
-    return shell.command("docker", *engine, *arguments)
+    return shell.command("docker", *docker_host_options(settings.socket), *arguments)
 
 
 def unpause(settings: DockerSettings, container: str) -> str:

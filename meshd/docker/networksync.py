@@ -12,7 +12,7 @@ import trio
 
 from meshd import shell
 from meshd.alarms import Alarm, AlarmKind
-from meshd.config import DockerSettings
+from meshd.config import docker_host_options
 from meshd.docker import synccommand
 from meshd.errors import MeshdError
 from meshd.runtime.cluster import Cluster
@@ -112,6 +112,6 @@ def _problem(output: bytes) -> str | None:
 
 
 def _alarm(reason: str, socket: str) -> Alarm:
-    engine = () if socket == DockerSettings().socket else ("--host", f"unix://{socket}")
+    remedy = shell.meshctl("docker", "sync", *docker_host_options(socket))
     summary = f"Docker's networks do not match the cluster's: {reason}"
-    return OUT_OF_STEP(summary, "for details, run", remedy=shell.meshctl("docker", "sync", *engine))
+    return OUT_OF_STEP(summary, "for details, run", remedy=remedy)

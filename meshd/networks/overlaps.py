@@ -13,7 +13,7 @@ import msgspec
 
 from meshd import shell
 from meshd.alarms import Alarm, AlarmKind
-from meshd.config import DockerSettings
+from meshd.config import docker_host_options
 from meshd.kernel.host.underlay import HostRoute
 from meshd.model import HostFacts, HostId, Network
 from meshd.plan.desired import BRIDGED_DRIVERS
@@ -56,11 +56,10 @@ def _alarm(route: HostRoute, network: str, subnet: Prefix, docker_socket: str) -
     if not route.connected:
         return OVERLAP(what, "delete the route", remedy=shell.command("ip", "route", "del", *words))
     if docker := _DOCKER_BRIDGE.fullmatch(route.device):
-        engine = () if docker_socket == DockerSettings().socket else ("--host", f"unix://{docker_socket}")
         return OVERLAP(
             f"{what}: {route.device} is the bridge of a Docker network",
             "move its containers to another subnet, then remove that Docker network",
-            remedy=shell.command("docker", *engine, "network", "rm", docker[1]),
+            remedy=shell.command("docker", *docker_host_options(docker_socket), "network", "rm", docker[1]),
         )
     return OVERLAP(what, f"give {route.device} a subnet outside {subnet}")
 
