@@ -323,7 +323,7 @@ class Path(msgspec.Struct, frozen=True):
         return isinstance(self.facts.get(end.host), Facts)
 
     def watched(self, end: End) -> bool:
-        """Whether an end's host delivered its packet trace. Without one, what arrived there is unknown.
+        """Whether an end's host delivered its packet trace. Without one, its arrivals are unknown.
 
         A complete trace between two hosts is never empty, because it includes the daemons' own traffic.
         """

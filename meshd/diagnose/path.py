@@ -436,7 +436,7 @@ def _loss(path: Path) -> Iterator[Step]:
             yield from causes.traffic_control(
                 Place.of(end), path.inside[end.id].devices.values(), "packets", partial=True
             )
-    yield from (Step("loss", "wrong", what, "", remedy) for what in losses)
+    yield from (Step("loss", "wrong", loss, "", remedy) for loss in losses)
 
 
 def _lost(lost: int, sent: int) -> str:

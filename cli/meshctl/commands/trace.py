@@ -104,7 +104,7 @@ def _trace(
 
 
 def _watch_client(client: Client, ends: dict[str, Any], asked: dict[str, Any]) -> dict[str, Any]:
-    """Tell the operator to connect from an outside client while the host watches, and return the verdict."""
+    """Ask the operator to connect from an outside client while the host watches, and return the verdict."""
     source, target = ends["source"], ends["target"]
     note = (
         f"note: connect from {source['ip']} to {target['ip']} port {asked['port']} now; "

@@ -16,7 +16,7 @@ def holding(inodes: Iterable[int]) -> str:
 
 
 def _open_files(process: Path) -> list[str]:
-    """Return what a process has open, or [] if it is in another network namespace."""
+    """Return a process's open files, or [] if it is in another network namespace."""
     found = []
     with suppress(OSError):
         if (process / "ns/net").samefile(PROC / "thread-self/ns/net"):

@@ -1,4 +1,4 @@
-"""What the survey of a container finds out about its sockets."""
+"""A container's survey reports the state of its sockets."""
 
 import socket
 from pathlib import Path

@@ -24,7 +24,7 @@ class Breakage(NamedTuple):
     command: bool = True  # the remedy is a command; otherwise ``undo`` does what its words say
     advice: str = ""  # words that the remedy contains
     looks: tuple[Look, ...] = ()
-    fix: str = ""  # does what the remedy's words say, if ``undo`` does not
+    fix: str = ""  # a script that follows a remedy given in words, if ``undo`` does not
     on: str = "host1"  # the host that runs the trace
     stopped: str = ""  # a host whose daemon does not run meanwhile
 
