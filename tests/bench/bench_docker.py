@@ -17,7 +17,7 @@ from pathlib import Path
 sys.path.insert(0, str(Path(__file__).parents[1] / "real"))
 
 from benchlib import Rows, show
-from realdocker import DOCKER, IMAGE, Engine
+from realdocker import IMAGE, Engine
 
 from meshctl.errors import Failed
 from meshctl.lab.cluster import Lab
@@ -125,7 +125,7 @@ def at_once(engine: Engine, network: str, count: int) -> tuple[float, int]:
     begun = time.perf_counter()
     running = [
         subprocess.Popen(
-            [DOCKER, "--host", f"unix://{engine.socket}", "run", "-d", "--name", f"many-{number}",
+            [engine.client, "--host", f"unix://{engine.socket}", "run", "-d", "--name", f"many-{number}",
              "--network", network, IMAGE],
             stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True,
         )

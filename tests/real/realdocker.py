@@ -1,8 +1,8 @@
-"""Docker engines for tests: Debian's docker.io on the hosts of a lab, each with a containerd of its own.
+"""Docker engines for tests, on the hosts of a lab. MESHD_DOCKER chooses the version (tests/support/dockers.py).
 
-Decides how an engine lives in a host's namespaces without this machine's Docker noticing: a mount namespace with a /run
-and a /sys of its own, in which both daemons and their shims are, and a control group named after the host. containerd is
-started apart, so that dockerd alone can be killed and is back within a second.
+An engine has Docker's default settings, except for where it keeps its files and control groups. It sees its lab
+host's files, including /etc/resolv.conf and /etc/docker/daemon.json. containerd is started separately, so that
+dockerd alone can be killed and is back within a second.
 """
 
 import io
@@ -22,30 +22,29 @@ from pathlib import Path
 from typing import Any
 
 from meshctl.errors import Failed
+from meshctl.lab.docker import _cgroup_mounts
 from meshctl.lab.host import Host, wait_for
+from tests.support import dockers
 
 SURROUNDINGS = """
-mount --make-rprivate /
-mkdir -p "$1/cgroup" "$1/plugins"
-mount --rbind /sys/fs/cgroup "$1/cgroup"
-mount --bind "$2" "$1/plugins"
-mount -t sysfs sysfs /sys
-mount --rbind "$1/cgroup" /sys/fs/cgroup
-mount -t tmpfs tmpfs /run
-mkdir -p /run/docker/plugins /run/lock
-mount --bind "$1/plugins" /run/docker/plugins
-exec containerd --config "$1/containerd.toml" --root "$1/containerd" --state /run/containerd \
-  --address /run/containerd.sock
+mkdir -p /run/containerd
+mount -t tmpfs tmpfs /run/containerd
+mount -t tmpfs tmpfs /run/docker
+mkdir /run/docker/plugins
+mount --bind "$2" /run/docker/plugins
+ln -sf "$1/docker.sock" /run/docker.sock
+exec containerd --config "$1/containerd.toml" --root "$1/containerd" --state /run/containerd
 """
-"""Arguments: the engine's folder, the folder of the host's plugin socket. /sys is the namespace's, with this machine's
-control groups; the plugins are bind-mounted last, since /run is new."""
+"""A script that starts containerd in a new mount namespace, whose run-time folders are empty as after a boot.
+
+Its arguments are the engine's folder and the folder of the host's plugin socket."""
+CONTAINERD_SOCKET = "/run/containerd/containerd.sock"
 
 CONTAINERD = """
 version = 2
 disabled_plugins = ["io.containerd.grpc.v1.cri"]
 """
 
-DOCKER = "/usr/bin/docker"  # Debian's, of the same version as its dockerd
 IMAGE = "box"
 APPLETS = ("sh", "sleep", "ping", "ip", "nc", "cat", "wget", "true", "arping", "httpd")
 START_S = 40.0  # dockerd waits up to 30 s for what a killed one left
@@ -53,10 +52,17 @@ COMMAND_S = 120.0  # rm of a container whose plugin is away takes 45
 
 
 class Engine:
-    """dockerd and containerd on one host."""
+    """dockerd and containerd on one host. ``version`` is Docker's major version: 20, 26 or 28.
 
-    def __init__(self, host: Host, directory: Path) -> None:
+    On the host, ``docker`` and ``docker-compose`` are then of that version, and reach this engine by default.
+    """
+
+    def __init__(self, host: Host, directory: Path, version: int | None = None) -> None:
         self.host = host
+        self.version = version or dockers.default()
+        self.client = str(dockers.programs(self.version)["docker"])
+        self.compose = str(dockers.programs(self.version)["docker-compose"])
+        dockers.install(host, self.version)
         self.dir = directory
         self.dir.mkdir(parents=True)
         self.socket = self.dir / "docker.sock"
@@ -75,14 +81,12 @@ class Engine:
         (self.dir / "containerd.toml").write_text(CONTAINERD)
         with (self.dir / "containerd.log").open("ab") as log:
             self._containerd = subprocess.Popen(
-                ["nsenter", f"--net=/run/netns/{self.host.ns}", "unshare", "--mount", "sh", "-euc", SURROUNDINGS, "sh",
-                 str(self.dir), str(self.host.plugin.parent)],
-                stdin=subprocess.DEVNULL, stdout=log, stderr=log,
+                self.host.argv("unshare", "--mount", "--propagation", "slave", "sh", "-euc",
+                               _cgroup_mounts() + SURROUNDINGS, "sh", str(self.dir), str(self.host.plugin.parent)),
+                env=self.host.environment(), stdin=subprocess.DEVNULL, stdout=log, stderr=log,
             )  # fmt: skip
         try:
-            wait_for(
-                "containerd listens", START_S, lambda: self.inside("test", "-S", "/run/containerd.sock") == 0
-            )
+            wait_for("containerd listens", START_S, lambda: self.inside("test", "-S", CONTAINERD_SOCKET) == 0)
             self.start(*flags)
         except Failed as error:
             raise Failed(f"{error.what}\n{self.tail()}") from None
@@ -90,14 +94,14 @@ class Engine:
     def start(self, *flags: str) -> None:
         """Start dockerd, and wait until it answers."""
         command = [
-            "dockerd", "--host", f"unix://{self.socket}", "--containerd", "/run/containerd.sock",
+            "dockerd", "--host", f"unix://{self.socket}", "--containerd", CONTAINERD_SOCKET,
             "--data-root", str(self.dir / "data"), "--exec-root", "/run/docker", "--pidfile", str(self.dir / "pid"),
-            "--storage-driver", "vfs", "--cgroup-parent", f"/{self.host.ns}", *flags,
+            "--cgroup-parent", f"/{self.host.ns}", *flags,
         ]  # fmt: skip
         with self.log.open("ab") as log:
             self._dockerd = subprocess.Popen(
                 self._argv(*command), stdin=subprocess.DEVNULL, stdout=log, stderr=log,
-                env={**os.environ, "DOCKER_RAMDISK": "1"},  # no pivot_root where the root is a ramdisk
+                env={**self.host.environment(), "DOCKER_RAMDISK": "1"},  # no pivot_root where the root is a ramdisk
             )  # fmt: skip
         wait_for("dockerd answers", START_S, lambda: self.docker("version").returncode == 0)
 
@@ -160,7 +164,7 @@ class Engine:
     # --- commands ---------------------------------------------------------------------------------------------
     def _argv(self, *command: str) -> list[str]:
         assert self._containerd is not None
-        return ["nsenter", f"--target={self._containerd.pid}", "--mount", "--net", "--", *command]
+        return ["nsenter", f"--target={self._containerd.pid}", "--mount", "--uts", "--net", "--", *command]
 
     def inside(self, *command: str) -> int:
         """Run a command in the engine's namespaces and return its exit status."""
@@ -171,7 +175,7 @@ class Engine:
     def docker(self, *args: str) -> subprocess.CompletedProcess[str]:
         """Run ``docker ARGS`` on this engine, whatever its exit status."""
         return subprocess.run(
-            [DOCKER, "--host", f"unix://{self.socket}", *args], stdin=subprocess.DEVNULL, capture_output=True,
+            [self.client, "--host", f"unix://{self.socket}", *args], stdin=subprocess.DEVNULL, capture_output=True,
             text=True, check=False, timeout=COMMAND_S,
         )  # fmt: skip
 

@@ -35,7 +35,7 @@ class Compose:
         self.engine, self.file = engine, file
 
     def __call__(self, *args: str) -> str:
-        command = ["docker-compose", "--project-name", "shop", "--file", str(self.file), *args]
+        command = [self.engine.compose, "--project-name", "shop", "--file", str(self.file), *args]
         done = subprocess.run(
             command, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False, timeout=120,
             env={**os.environ, "DOCKER_HOST": f"unix://{self.engine.socket}"},

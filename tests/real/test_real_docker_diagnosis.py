@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 import pytest
-from realdocker import DOCKER, IMAGE, Engine
+from realdocker import IMAGE, Engine
 
 from meshctl.errors import EXIT_FAILED
 from meshctl.lab.host import SETTLE_S, wait_for
@@ -205,7 +205,7 @@ class Site:
     def run(self, script):
         for where, line in (each.split(": ", 1) for each in script):
             if line.startswith("docker "):
-                line = f"{DOCKER} --host unix://{self.engines[where].socket}{line.removeprefix('docker')}"
+                line = f"{self.engines[where].client} --host unix://{self.engines[where].socket}{line.removeprefix('docker')}"
             self.shell(where, line)
 
     @contextmanager

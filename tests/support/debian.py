@@ -1,0 +1,71 @@
+"""Programs of a newer Debian release, unpacked into the test cache. This machine's apt state is not changed."""
+
+import hashlib
+import shlex
+import shutil
+from pathlib import Path
+
+from tests.platforms.common import apt_source, cached, call
+
+DOWNLOAD_S = 900
+
+
+def unpack(release: str, *packages: str) -> Path:
+    """Return a folder with the files of these packages, without their dependencies. Downloads on first use."""
+
+    def build(folder: Path) -> None:
+        downloads = folder / "downloads"
+        downloads.mkdir()
+        call(*_apt(_index(release)), "download", *packages, cwd=downloads, timeout=DOWNLOAD_S)
+        for package in downloads.glob("*.deb"):
+            call("dpkg-deb", "--extract", package, folder)
+        shutil.rmtree(downloads)
+
+    return cached(_name(release, *packages), build)
+
+
+def program(release: str, path: str, *packages: str) -> Path:
+    """Return a script that runs the program ``path`` of a release with that release's libraries.
+
+    ``packages`` must provide the program and its libraries, except libc6. The script has the program's name
+    and is alone in its folder, so that the folder can be put on PATH.
+    """
+    root = unpack(release, *packages, "libc6")
+    (libraries,) = root.glob("usr/lib/*-linux-gnu")
+    loader = next(libraries.glob("ld-linux*"))
+    command = shlex.join(map(str, (loader, "--library-path", libraries, root / path.lstrip("/"))))
+
+    def build(folder: Path) -> None:
+        script = folder / Path(path).name
+        script.write_text(f'#!/bin/sh\nexec {command} "$@"\n')
+        script.chmod(0o755)
+
+    return cached(_name(release, Path(path).name, command), build) / Path(path).name
+
+
+def _name(release: str, *words: str) -> str:
+    return f"{release}-{words[0]}-{hashlib.sha256(' '.join(words).encode()).hexdigest()[:8]}"
+
+
+def _index(release: str) -> Path:
+    """Return a folder with apt's package lists for a release."""
+
+    def build(folder: Path) -> None:
+        (folder / "lists/partial").mkdir(parents=True)
+        (folder / "sources.list").write_text(f"{apt_source(release)}\n")
+        call(*_apt(folder), "update", "--error-on=any", timeout=DOWNLOAD_S)
+
+    return cached(f"{release}-index", build)
+
+
+def _apt(index: Path) -> list[str]:
+    settings = {
+        "Dir::Etc::sourcelist": index / "sources.list",
+        "Dir::Etc::sourceparts": "-",
+        "Dir::State::lists": index / "lists",
+        "Dir::State::status": "/dev/null",
+        "Dir::Cache": index,
+        "Acquire::Languages": "none",
+        "APT::Sandbox::User": "root",  # apt's own user cannot write to root's cache folder
+    }
+    return ["apt-get", *(f"--option={key}={value}" for key, value in settings.items())]

@@ -1,0 +1,95 @@
+"""The versions of Docker that the tests run, and how one is installed on a test host.
+
+Version 20 is Debian 12's 20.10. Versions 26 and 28 come from newer releases, each with its own client, containerd
+and Compose. They use this machine's runc, because theirs need a newer C library.
+"""
+
+import os
+import shlex
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from functools import cache
+from pathlib import Path
+
+from meshctl.lab.cluster import Lab
+from meshctl.lab.host import Host
+from tests.support import debian
+
+RELEASES = {20: "bookworm", 26: "trixie", 28: "forky"}
+"""Docker's major version -> the Debian release that has it."""
+VERSIONS = tuple(RELEASES)
+PACKAGES = ("docker.io", "docker-cli", "docker-compose", "containerd")
+PROGRAMS = (
+    "dockerd",
+    "docker-proxy",
+    "docker",
+    "docker-compose",
+    "containerd",
+    "containerd-shim-runc-v2",
+    "ctr",
+)
+PLUGINS = "usr/libexec/docker/cli-plugins"
+
+
+@cache
+def installed() -> int:
+    """Return the major version of this machine's docker.io package."""
+    said = subprocess.run(["/usr/sbin/dockerd", "--version"], capture_output=True, text=True, check=True)
+    return int(said.stdout.split()[2].partition(".")[0])
+
+
+def default() -> int:
+    """Return the version for tests that name none: MESHD_DOCKER, or else this machine's."""
+    return int(os.environ.get("MESHD_DOCKER", "").partition(".")[0] or installed())
+
+
+@cache
+def programs(version: int) -> dict[str, Path]:
+    """Return the paths of a version's programs by name. The first call for a version may download it."""
+    if version == installed():
+        root = Path("/")
+    elif version in RELEASES and version > installed():
+        root = debian.unpack(RELEASES[version], *PACKAGES)
+    else:
+        usable = sorted({installed(), *(each for each in VERSIONS if each > installed())})
+        raise ValueError(f"this machine cannot run Docker {version}, only {', '.join(map(str, usable))}")
+    folders = [root / folder for folder in (PLUGINS, "usr/sbin", "usr/bin")]
+    return {name: next(f / name for f in folders if (f / name).exists()) for name in PROGRAMS}
+
+
+def install(host: Host, version: int) -> None:
+    """Make a version's programs the ones that a lab host runs. The host's /usr and /etc are its own."""
+    found = programs(version)
+    # /usr/sbin is early on a lab host's PATH.
+    links = {f"/usr/sbin/{name}": path for name, path in found.items()}
+    if found["docker-compose"].parent.name == "cli-plugins":
+        links[f"/{PLUGINS}/docker-compose"] = found["docker-compose"]
+    commands = [["mkdir", "-p", f"/{PLUGINS}"]]
+    commands += [["ln", "-sf", str(path), link] for link, path in links.items() if str(path) != link]
+    if Path("/etc/docker/daemon.json").exists():  # this machine's settings are not Docker's defaults
+        commands.append(["rm", "-f", "/etc/docker/daemon.json"])
+    done = host.run("sh", "-euc", "\n".join(map(shlex.join, commands)))
+    assert done.returncode == 0, done.stderr
+
+
+@contextmanager
+def lab_up(directory: Path, *flags: str, version: int | None = None) -> Iterator[Lab]:
+    """Run ``meshctl lab up FLAGS``, where ``--docker`` starts the given version. Takes the lab down afterwards."""
+    version = version or default()
+
+    def lab(*words: str) -> None:
+        subprocess.run(
+            [Path(sys.executable).with_name("meshctl"), "lab", *words, "--dir", directory], check=True
+        )
+
+    try:
+        lab("up", *(flag for flag in flags if flag != "--docker"))
+        made = Lab.load(directory)
+        for host in made.hosts:
+            install(host, version)
+        lab("up", *flags)  # on a lab that is already up, this only starts Docker
+        yield made
+    finally:
+        lab("down")
