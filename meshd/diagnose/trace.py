@@ -135,7 +135,10 @@ async def ends(cluster: Cluster, source: str, target: str) -> Ends:
         return resolved
     six = [end_of(cluster, bytes.fromhex(end.id), 16).ip for end in (found.source, found.target)]
     dual_stack = all(":" in each for each in six) and six[1] != found.target.ip
-    name = dns_name(cluster, found.source, target) if target != found.target.id[: len(target)] else ""
+    # A name such as "db" can also be the start of the endpoint's id.
+    endpoint = cluster.endpoints[bytes.fromhex(found.target.id)]
+    by_id = found.target.id.startswith(target.lower()) and target not in (endpoint.name, *endpoint.aliases)
+    name = "" if by_id else dns_name(cluster, found.source, target)
     return msgspec.structs.replace(resolved, dns_name=name, ipv6=six[1] if dual_stack else "")
 
 

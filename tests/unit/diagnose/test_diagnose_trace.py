@@ -109,6 +109,16 @@ async def test_an_end_is_found_by_name_alias_address_or_id(site, text):
     assert await ends(site.one, text, "web") == expected
 
 
+@pytest.mark.parametrize(
+    ("target", "looked_up"), [("db", True), ("dbdb", True), ("dbdbd", False), ("DBDB", False)]
+)
+async def test_a_name_is_looked_up_even_if_the_id_starts_with_it(site, target, looked_up):
+    site.put("db", 0xDB, site.one, "10.1.0.4", aliases=("dbdb",))
+    found = await ends(site.one, "web", target)
+    assert found.target.id == "db" * 16
+    assert found.dns_name == (f"{target}.blue.mesh.internal" if looked_up else "")
+
+
 async def test_a_whole_id_comes_before_a_name_and_a_name_before_the_beginning_of_an_id(site):
     site.put("odd", 0xCC, site.two, "10.1.0.4", aliases=("bb" * 16, "bb" * 4))
     for digits, name in ((32, "db"), (8, "odd"), (4, "db")):
