@@ -1,6 +1,7 @@
 """``meshctl docker``: creates and removes the Docker networks that stand for the cluster's networks."""
 
 import json
+import re
 import shlex
 import subprocess
 from collections.abc import Callable
@@ -23,6 +24,10 @@ CREATED_BY_DOCKER = "com.docker.network.id"
 
 Such a network is removed together with the last Docker network that uses it.
 """
+IPV6_ONLY_API = (1, 48)
+"""The first version of Docker's API that can create a network without IPv4. Docker 28 introduced it."""
+UNREACHABLE = ("Cannot connect to the Docker daemon", "failed to connect to the docker API")
+"""How the docker client reports that no engine answers: up to version 28, and from version 29."""
 
 host_option = click.option(
     "--host", type=WORD, metavar="URL", help="Docker engine to connect to, as in docker --host."
@@ -133,8 +138,23 @@ def _create(found: dict[str, Any], host: str | None, name: str | None) -> dict[s
         network_id = _existing(host, command[-1], found)
         note(f"Docker already has network {found['name']}, as {command[-1]}")
     elif done.returncode:
+        if "--ipv4=false" in command:
+            _check_ipv6_only(found["name"], host)
         raise _failed(done)
     return {"network": found["name"], "id": network_id, "name": command[-1], "command": command}
+
+
+def _check_ipv6_only(network: str, host: str | None) -> None:
+    """Raise Failed if the Docker client or engine is too old to create an IPv6-only network."""
+    fields = "{{.Client.APIVersion}} {{.Client.Version}} {{.Server.Version}}"
+    # The client reports the newest API version that both sides support.
+    found = re.match(r"(\d+)\.(\d+) (\S+) (\S+)", _docker(host, "version", "--format", fields))
+    if found and (int(found[1]), int(found[2])) < IPV6_ONLY_API:
+        raise Failed(
+            f"network {network} has only IPv6, which needs Docker 28 or later, but the client is {found[3]} "
+            f"and the engine is {found[4]}; nothing was created",
+            "upgrade Docker, or use a network that also has an IPv4 subnet",
+        )
 
 
 def _remove(network: dict[str, Any], host: str | None) -> None:
@@ -258,6 +278,8 @@ def command_line(found: dict[str, Any], host: str | None, name: str | None) -> l
         command += ["--subnet", cidr, "--gateway", gateway]
     if any(":" in cidr for cidr in found["subnets"]):
         command.append("--ipv6")
+        if all(":" in cidr for cidr in found["subnets"]):
+            command.append("--ipv4=false")
     if found["internal"]:
         command.append("--internal")
     return [*command, name or network]
@@ -271,7 +293,7 @@ def _failed(done: subprocess.CompletedProcess[str], otherwise: str = "") -> Fail
             "meshd is not serving its plugin socket, or this Docker engine looks for it elsewhere: "
             "see meshctl status"
         )
-    elif "Cannot connect to the Docker daemon" in words:
+    elif any(phrase in words for phrase in UNREACHABLE):
         hint = "start Docker, or specify its socket: --host unix:///run/docker.sock"
     text = " ".join(words.split())
     for prefix in ("Error response from daemon:", "remote:"):

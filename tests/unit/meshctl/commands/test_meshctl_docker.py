@@ -97,6 +97,28 @@ def test_what_docker_made_is_shown(path: Path) -> None:
     assert told["command"][:3] == ["docker", "network", "create"]
 
 
+@pytest.mark.parametrize(
+    ("versions", "what"),
+    [
+        (
+            "1.41 20.10.24 28.5.2",
+            "needs Docker 28 or later, but the client is 20.10.24 and the engine is 28.5.2",
+        ),
+        ("1.51 28.5.2 28.5.2", "error: refused"),
+    ],
+)
+def test_an_old_docker_is_named_as_the_reason_why_an_ipv6_only_network_fails(
+    path, monkeypatch, versions, what
+):
+    six = BLUE | {"subnets": ["fd00::/64"], "gateways": ["fd00::1"]}
+    assert command_line(six, None, None)[-3:] == ["--ipv6", "--ipv4=false", "blue"]
+    monkeypatch.setattr(Client, "get", lambda *_: six)
+    docker_that(path, f"case $1 in version) echo {versions};; *) echo refused >&2; exit 1;; esac")
+    done = run("blue")
+    assert done.exit_code == 1
+    assert what in done.stderr
+
+
 THERE: dict[str, Any] = {
     "Name": "blue",
     "Id": "4e3c5315884a",
@@ -159,6 +181,7 @@ def test_another_network_of_that_name_is_named_with_the_difference(
         ("echo Error response from daemon: remote: no network >&2; exit 1", "no network", ""),
         ('echo \'Error response from daemon: plugin "meshd" not found\' >&2; exit 1', 'plugin "meshd" not found', "plugin socket"),
         ("echo Cannot connect to the Docker daemon at unix:///x >&2; exit 1", "cannot connect", "start Docker"),
+        ("echo failed to connect to the docker API at unix:///x >&2; exit 1", "failed to connect", "start Docker"),
         ("echo plugin failed >&2; exit 1", "plugin failed", ""),
         ("echo file not found >&2; exit 1", "file not found", ""),
         ("exit 125", "docker exited with status 125", ""),
