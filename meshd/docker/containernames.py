@@ -24,6 +24,7 @@ from meshd.docker import engine
 from meshd.docker.describe import Describer, may_be_dockers
 from meshd.docker.dnswarning import DnsWarning
 from meshd.docker.engine import ContainerFacts
+from meshd.docker.labelstore import LabelStore
 from meshd.runtime import wakeups
 from meshd.runtime.cluster import Cluster
 
@@ -45,6 +46,7 @@ class ContainerNames:
         self._cluster = cluster
         self.wanted = trio.Event()
         self.describer = Describer(cluster)
+        self._labels = LabelStore(cluster.settings.host.state_dir)
         self.dns_warning = DnsWarning(cluster)
 
     async def run(self) -> None:
@@ -92,7 +94,8 @@ class ContainerNames:
                 await self._describe(endpoints)
 
     async def _describe(self, container: list[ContainerFacts]) -> None:
-        await self.describer.apply(container)
+        await self.describer.apply([await self._labels.complete(each) for each in container if each.endpoint])
+        await self._labels.update(container)
         if container and container[0].docker:
             self.dns_warning.docker_is(container[0].docker)
             self.dns_warning.review()

@@ -32,7 +32,7 @@ NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,62}")
 SERVER = re.compile(rb"Docker/(\d{1,4})\.")  # extracts Docker's major version from a response's Server header
 FILTERS = (
     '{"type":["network","container"],'
-    '"event":["connect","start","rename","health_status","pause","unpause","kill","die"]}'
+    '"event":["create","destroy","connect","start","rename","health_status","pause","unpause","kill","die"]}'
 )
 
 LABEL_PREFIX = "meshd."
@@ -47,9 +47,9 @@ SIGRTMIN = 34  # Docker's number for SIGRTMIN, which may differ from that of thi
 
 
 class ContainerFacts(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The description of an endpoint's container."""
+    """The description of an endpoint's container, or news about containers that have no endpoint."""
 
-    endpoint: str  # Docker's id for the endpoint
+    endpoint: str  # Docker's id for the endpoint; "" if the facts are only meant for labelstore.py
     name: str = ""  # the endpoint's new name, or "" to keep its current name
     aliases: tuple[str, ...] = ()
     docker: int = 0  # the engine's major version, 0 if unknown
@@ -60,6 +60,9 @@ class ContainerFacts(msgspec.Struct, frozen=True, omit_defaults=True):
     mac: str = ""  # the interface's MAC; identifies the endpoint if meshd has lost Docker's id for it
     paused: str = ""  # the container's name in Docker, if the container is paused
     unhealthy: str = ""  # the container's name in Docker, if the container fails its health check
+    container: str = ""  # the container's id, if it has labels that must be compared with its image's
+    removed: bool = False  # whether that container has been removed
+    existing: tuple[str, ...] | None = None  # the ids of all such containers, sent once per connection
 
 
 class Plugged(msgspec.Struct, frozen=True):
@@ -120,13 +123,15 @@ class Listed(msgspec.Struct, frozen=True):
     """One element of GET /containers/json."""
 
     Id: str
+    ImageID: str = ""
+    Labels: dict[str, str] | None = None
 
 
 class Subject(msgspec.Struct, frozen=True):
     """The object that an event concerns."""
 
     ID: str = ""
-    Attributes: dict[str, str] = {}
+    Attributes: dict[str, str] = {}  # includes a container's labels
 
 
 class Event(msgspec.Struct, frozen=True):
@@ -172,8 +177,9 @@ async def follow(path: str) -> AsyncGenerator[list[ContainerFacts], None]:
     """Yield the description of each container's endpoints, until the engine's event stream ends.
 
     Yields [] once the engine answers, then a list for each running container, and then one whenever a
-    container is started, connected, renamed, paused, unpaused or signalled, or its health changes. Raises
-    UNANSWERED, trio.TooSlowError.
+    container is started, connected, renamed, paused, unpaused or signalled, or its health changes. A
+    container with labels for meshd is also reported while it is stopped, and when it is created or removed,
+    because its image may be gone by the time it starts. Raises UNANSWERED, trio.TooSlowError.
     """
     running: dict[str, _Running] = {}
     async with await trio.open_unix_socket(path) as stream:
@@ -183,10 +189,16 @@ async def follow(path: str) -> AsyncGenerator[list[ContainerFacts], None]:
         for listed in await _get(path, "/containers/json", list[Listed]):
             running[listed.Id] = await _inspect(path, listed.Id, version)
             yield running[listed.Id].endpoints
+        for facts in await _inventory(path):
+            yield [facts]
         async with contextlib.aclosing(events.lines()) as lines:
             async for line in lines:
                 event = msgspec.json.decode(line, type=Event)
-                if event.Action == "die":
+                if event.Action in ("create", "destroy") and not _is_labelled(event.Actor.Attributes):
+                    continue
+                if event.Action == "destroy":
+                    yield [ContainerFacts("", container=event.container, removed=True)]
+                elif event.Action == "die":
                     running.pop(event.container, None)
                 # If the signal stops the container, mark its endpoints as stopping at once, without the delay
                 # of inspecting it. Until then, services keep sending requests to the container, and those are
@@ -199,9 +211,27 @@ async def follow(path: str) -> AsyncGenerator[list[ContainerFacts], None]:
                     # No later event may follow, so a failed inspection must not leave the container paused.
                     if event.Action == "unpause" and not found.endpoints:
                         found = running.get(event.container, found).unpaused()
-                    if found.endpoints:
+                    if any(each.endpoint for each in found.endpoints):
                         running[event.container] = found
                     yield found.endpoints
+
+
+async def _inventory(path: str) -> list[ContainerFacts]:
+    """Return the labels of all labelled containers, including stopped ones, and then the list of their ids.
+
+    Returns [] if Docker cannot list them, for example because there are thousands.
+    """
+    try:
+        listed = await _get(path, "/containers/json?all=true", list[Listed])
+    except (Refused, trio.TooSlowError):
+        return []
+    labelled = [each for each in listed if _is_labelled(each.Labels)]
+    images = {id_: await _image_labels(path, id_) for id_ in {each.ImageID for each in labelled}}
+    found = [
+        ContainerFacts("", labels=_own_labels(each.Labels or {}, images[each.ImageID]), container=each.Id)
+        for each in labelled
+    ]
+    return [*found, ContainerFacts("", existing=tuple(each.Id for each in labelled))]
 
 
 async def _inspect(path: str, container: str, version: int) -> _Running:
@@ -215,34 +245,49 @@ async def _inspect(path: str, container: str, version: int) -> _Running:
         log.info("could not name the container's endpoint", container=container, error=why)
         return _Running([])
     status = found.State.Health.Status if found.State.Health else ""
-    labels, checked = await _own_labels(path, found), status if status in HEALTH else ""
+    checked = status if status in HEALTH else ""
+    labelled = container if _is_labelled(found.Config.Labels) else ""
+    labels = (
+        _own_labels(found.Config.Labels or {}, await _image_labels(path, found.Image)) if labelled else {}
+    )
     paused = found.Name.removeprefix("/") if found.State.Paused else ""
     unhealthy = found.Name.removeprefix("/") if checked == Health.UNHEALTHY else ""
     health = Health.PAUSED if paused else checked
     endpoints = [
         ContainerFacts(
-            each.EndpointID, *_names(found, each), version, labels, health, each.MacAddress, paused, unhealthy
+            each.EndpointID, *_names(found, each), version, labels, health, each.MacAddress, paused,
+            unhealthy, labelled,
         )
         for each in (found.NetworkSettings.Networks or {}).values()
         if each.EndpointID
-    ]
+    ]  # fmt: skip
+    if labelled and not endpoints:
+        endpoints = [ContainerFacts("", labels=labels, container=labelled)]
     return _Running(endpoints, _signal_number(found.Config.StopSignal), checked)
 
 
-async def _own_labels(path: str, container: Container) -> dict[str, str] | None:
-    """Return a container's meshd labels, except those from its image. None if the image cannot be read.
+def _is_labelled(labels: dict[str, str] | None) -> bool:
+    """Return whether a container's labels, including those from its image, may concern meshd."""
+    return any(key == COMPOSE_HASH or key.startswith(LABEL_PREFIX) for key in labels or {})
+
+
+async def _image_labels(path: str, image_id: str) -> dict[str, str] | None:
+    """Return an image's labels, or None if Docker does not report them."""
+    try:
+        image = await _get(path, f"/images/{quote(image_id, safe=':')}/json", Image)
+    except (Refused, trio.TooSlowError):
+        return None
+    return (image.Config.Labels if image.Config else None) or {}
+
+
+def _own_labels(labels: dict[str, str], inherited: dict[str, str] | None) -> dict[str, str] | None:
+    """Return a container's meshd labels, except those from its image. None if ``inherited`` is unknown.
 
     The image's labels are excluded, because the image's author could use them to join a service or to get
     past a network policy.
     """
-    labels = container.Config.Labels or {}
-    if COMPOSE_HASH not in labels and not any(key.startswith(LABEL_PREFIX) for key in labels):
-        return {}
-    try:
-        image = await _get(path, f"/images/{quote(container.Image, safe=':')}/json", Image)
-    except (Refused, trio.TooSlowError):
+    if inherited is None:
         return None
-    inherited = (image.Config.Labels if image.Config else None) or {}
     own = {key: value for key, value in labels.items() if inherited.get(key) != value}
     # If Compose created the container, accept Compose's labels even if the image has the same ones, as images
     # built by Compose do. Only a container that Compose created has a COMPOSE_HASH label that is not from its

@@ -205,8 +205,10 @@ def test_a_container_whose_image_was_removed_gets_its_service_once_it_is_recreat
     build = ("import", "-c", "LABEL version=1", str(image(here.dir.parent)), "cart")
     container = ("--name", "cart1", "--network", "blue", "--label", GOOD_LABEL, "cart", *SERVER)
     image_id = here.well(*build).strip()
+    here.host.stop()  # a running daemon would save the labels before the image is removed
     here.well("create", *container)
     here.well("rmi", "-f", image_id)
+    here.host.start()
     here.well("start", "cart1")
     wait_for("status reports the image", SETTLE_S, lambda: complaints(here))
     assert "pull or build the image if it was removed, and recreate the container" in complaints(here)[0]

@@ -112,7 +112,8 @@ async def site():
     with tempfile.TemporaryDirectory() as folder:
         engine = Engine(str(Path(folder) / "docker.sock"))
         cluster.settings = config.parse(
-            f'[host]\nrun_dir = "{folder}"\n[docker]\nnames = true\nsocket = "{engine.path}"', "f"
+            f'[host]\nrun_dir = "{folder}"\nstate_dir = "{folder}/state"\n[docker]\nnames = true\nsocket = "{engine.path}"',
+            "f",
         )
         async with trio.open_nursery() as nursery:
             yield cluster, engine, nursery

@@ -12,6 +12,7 @@ from meshd.docker import engine, namesender
 from meshd.docker.engine import ContainerFacts, Refused
 
 OK = b"HTTP/1.1 200 OK\r\n\r\n"
+ALL = "/containers/json?all=true"
 WEB = b'{"Name":"/web","NetworkSettings":{"Networks":{"blue":{"EndpointID":"e1"},"red":{}}}}'
 
 
@@ -34,6 +35,7 @@ class Canned:
             assert method == "GET"
             self.asked.append(target)
             path = target.partition("?")[0]
+            path = ALL if target == ALL else path
             await server.send_all(self.answers.get(path, b"HTTP/1.1 404 No\r\n\r\n" + WEB))
             if path != self.hangs:
                 await server.send_eof()
@@ -62,10 +64,12 @@ async def test_events_are_asked_for_before_the_list_and_a_container_that_is_gone
     canned.answers |= {"/events": OK + events + b" " * 100, "/containers/c1/json": OK + WEB.ljust(100)}
     assert await followed() == [[], [ContainerFacts("e1", "web")], []]
     first, *others = canned.asked
-    assert others == ["/containers/json", "/containers/c1/json", "/containers/a%2Fb/json"]
+    assert others == ["/containers/json", "/containers/c1/json", ALL, "/containers/a%2Fb/json"]
     filters = json.loads(unquote(first.removeprefix("/events?filters=")))
     assert filters["type"] == ["network", "container"]
     assert filters["event"] == [
+        "create",
+        "destroy",
         "connect",
         "start",
         "rename",
@@ -168,7 +172,33 @@ async def test_only_a_containers_own_labels_for_meshd_are_passed_on(
     canned, monkeypatch, labels, image, passed
 ):
     described(canned, monkeypatch, labels=labels, image=image)
-    assert await followed() == [[], [ContainerFacts("e1", "web", labels=passed, health="starting")]]
+    facts = ContainerFacts("e1", "web", labels=passed, health="starting", container="c1")
+    assert await followed() == [[], [facts]]
+
+
+async def test_labelled_containers_are_reported_while_stopped_and_when_created_or_removed(
+    canned, monkeypatch
+):
+    own, inherited = {"meshd.label.app": "web"}, {"meshd.label.role": "admin"}
+    labels = own | inherited
+    events = [("create", labels), ("create", {}), ("destroy", labels), ("destroy", {})]
+    described(canned, monkeypatch, labels=labels, image=inherited, events=events)
+    canned.answers["/containers/c1/json"] = canned.answers["/containers/c1/json"].replace(b'"e1"', b'""')
+    canned.answers["/containers/json"] = OK + b"[]"
+    stopped = [
+        {"Id": "c2", "ImageID": "sha256:1", "Labels": labels},
+        {"Id": "c3", "ImageID": "sha256:gone", "Labels": labels},
+        {"Id": "c4", "ImageID": "sha256:1", "Labels": {"other": "program"}},
+    ]
+    canned.answers[ALL] = OK + json.dumps(stopped).encode()
+    assert await followed() == [
+        [],
+        [ContainerFacts("", labels=own, container="c2")],
+        [ContainerFacts("", labels=None, container="c3")],
+        [ContainerFacts("", existing=("c2", "c3"))],
+        [ContainerFacts("", labels=own, container="c1")],
+        [ContainerFacts("", container="c1", removed=True)],
+    ]
 
 
 @pytest.mark.parametrize(
