@@ -70,8 +70,8 @@ def _bootstrap(folder: Path) -> None:
 def _requirements() -> list[str]:
     """Return every Python package that ``.ci/setup`` installs or builds with."""
     project = tomllib.loads((CHECKOUT / "pyproject.toml").read_text())
-    building = [*project["build-system"]["requires"], "editables", "pip"]
-    return [*building, *project["project"]["dependencies"], *project["dependency-groups"]["dev"]]
+    pinned = [line for line in (CHECKOUT / ".ci/constraints.txt").read_text().splitlines() if line[:1] != "#"]
+    return [*pinned, *project["dependency-groups"]["dev"], *project["project"]["dependencies"]]
 
 
 def _download(requirements: Sequence[str], folder: Path) -> None:
