@@ -1,8 +1,8 @@
 """Debian hosts booted by systemd on this machine: systemd-nspawn, each with an own network namespace of a lab's LAN.
 
 Decides how such a host is made, booted, entered and taken down. Knows nothing of meshd but that its package is a file.
-The root file system is made once with mmdebstrap from this machine's own package sources, and kept in .cache/; each
-host has an overlay of its own on it.
+The root file system is made once with mmdebstrap from this machine's own package sources, and kept in the test cache;
+each host has an overlay of its own on it.
 """
 
 import hashlib
@@ -14,21 +14,21 @@ import signal
 import subprocess
 import tempfile
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
 
 from meshctl.lab import wires
+from tests.platforms.common import cached, call
+from tests.support import dockers
 
 ROOT = Path(__file__).parents[2]
-CACHE = ROOT / ".cache"
 PACKAGES = (
     "systemd", "systemd-sysv", "dbus", "iproute2", "nftables", "python3", "iputils-ping", "adduser",
     "init-system-helpers", "procps", "kmod", "curl", "udev",
 )  # fmt: skip
 """What a Debian 12 server has by default, what the package depends on, and what README's commands use: nothing is fetched
 on the hosts."""
-TOOLS = {"mmdebstrap": "mmdebstrap", "systemd-nspawn": "systemd-container"}
 SOURCES = ("/etc/apt/sources.list", "/etc/apt/sources.list.d/debian.sources")
 UDEV_UNITS = ("systemd-udevd.service", "systemd-udevd-kernel.socket", "systemd-udevd-control.socket")
 """These do not start where /sys is read-only, as it is here. udev can still configure new network devices, over netlink."""
@@ -52,37 +52,22 @@ exec "$@"
 """Run a command in a control group of its own in every hierarchy: nspawn takes over the group that it is in."""
 
 
-def install_tools(tools: Mapping[str, str] = TOOLS) -> None:
-    """Install ``tools`` (command: package), by default what makes and boots a host, where they are missing."""
-    missing = [package for tool, package in tools.items() if shutil.which(tool) is None]
-    if missing:
-        done = subprocess.run(
-            ["apt-get", "install", "-y", "--no-install-recommends", *missing],
-            capture_output=True, text=True, check=False, stdin=subprocess.DEVNULL,
-            env={**os.environ, "DEBIAN_FRONTEND": "noninteractive"},
-        )  # fmt: skip
-        assert done.returncode == 0, done.stderr
-
-
 def base(*more: str, release: str = "bookworm") -> Path:
     """Return the root file system of a Debian release with PACKAGES and ``more``, building it on first use."""
-    install_tools()
-    packages = [*PACKAGES, *more]
-    place = CACHE / f"{release}-{hashlib.sha256(' '.join(packages).encode()).hexdigest()[:8]}"
-    if not place.exists():
-        CACHE.mkdir(exist_ok=True)
-        with tempfile.TemporaryDirectory(dir=CACHE) as scratch:
-            fresh, sources = Path(scratch) / "root", _sources(release, Path(scratch))
-            done = subprocess.run(
-                ["mmdebstrap", "--variant=apt", f"--include={','.join(packages)}", release, str(fresh), *sources],
-                capture_output=True, text=True, check=False, stdin=subprocess.DEVNULL,
+    packages = ",".join([*PACKAGES, *more])
+
+    def build(folder: Path) -> None:
+        with tempfile.TemporaryDirectory() as scratch:
+            call(
+                "unshare", "--mount", "--propagation", "private",  # an interrupted build leaves no mounts behind
+                "mmdebstrap", "--variant=apt", f"--include={packages}", release, folder,
+                *_sources(release, Path(scratch)),
             )  # fmt: skip
-            assert done.returncode == 0, done.stderr[-3000:]
-            # the wires are laid from outside, so networkd has nothing to manage and would wait for ever
-            (fresh / "etc/systemd/system/systemd-networkd-wait-online.service").symlink_to("/dev/null")
-            fresh.chmod(0o755)
-            fresh.rename(place)
-    return place
+        # the wires are laid from outside, so networkd has nothing to manage and would wait for ever
+        (folder / "etc/systemd/system/systemd-networkd-wait-online.service").symlink_to("/dev/null")
+        folder.chmod(0o755)
+
+    return cached(f"{release}-{hashlib.sha256(packages.encode()).hexdigest()[:8]}", build)
 
 
 def _sources(release: str, folder: Path) -> list[Path]:
@@ -97,7 +82,7 @@ def _sources(release: str, folder: Path) -> list[Path]:
 class BootedHost:
     """Host ``number`` (from 1) of the lab ``lab``, whose network namespace labnet has made."""
 
-    def __init__(self, lab: str, number: int, lower: Path, scratch: Path) -> None:
+    def __init__(self, lab: str, number: int, layers: Sequence[Path], scratch: Path) -> None:
         self.name = f"host{number}"
         self.machine = f"{lab}-{self.name}"
         self.ns = wires.host_namespace(lab, number)
@@ -109,7 +94,7 @@ class BootedHost:
         upper, work = scratch / self.name / "upper", scratch / self.name / "work"
         for folder in (self.root, upper, work):
             folder.mkdir(parents=True)
-        options = f"lowerdir={lower},upperdir={upper},workdir={work}"
+        options = f"lowerdir={':'.join(map(str, layers))},upperdir={upper},workdir={work}"
         subprocess.run(["mount", "-t", "overlay", "overlay", "-o", options, str(self.root)], check=True)
         (self.root / "etc" / "hostname").write_text(f"{self.name}\n")
         (self.root / "etc" / "machine-id").write_text(f"{secrets.token_hex(16)}\n")
@@ -215,19 +200,28 @@ class BootedHost:
 
 
 class BootedLan:
-    """``count`` booted hosts on one LAN, with the packages ``more``. ``prepare``: what is done to each before it boots."""
+    """``count`` booted hosts on one LAN, with the packages ``more``. ``prepare``: what is done to each before it boots.
+
+    If ``more`` has docker.io, the hosts run the version ``docker``, by default that of MESHD_DOCKER, with its own units.
+    """
 
     def __init__(
-        self, count: int, more: Sequence[str] = (), prepare: Callable[[BootedHost], None] = lambda host: None
+        self,
+        count: int,
+        more: Sequence[str] = (),
+        prepare: Callable[[BootedHost], None] = lambda host: None,
+        docker: int | None = None,
     ) -> None:
         self.id = wires.new_id()
         self.scratch = Path(tempfile.mkdtemp(prefix=f"{self.id}-"))
         self.hosts: list[BootedHost] = []
         try:
-            lower = base(*more)
+            layers = [base(*more)]
+            if "docker.io" in more and (version := docker or dockers.default()) != dockers.VERSIONS[0]:
+                layers.insert(0, dockers.unpacked(version))
             wires.make_lan(self.id, count)
             for number in range(1, count + 1):
-                self.hosts.append(BootedHost(self.id, number, lower, self.scratch))
+                self.hosts.append(BootedHost(self.id, number, layers, self.scratch))
             for host in self.hosts:
                 prepare(host)
                 host.boot()

@@ -22,10 +22,20 @@ TRAFFIC_S = 1.0  # how long traffic is watched after what happened to the daemon
 
 def build(version: str, folder: Path, sources: Path = ROOT) -> Path:
     """Build the package of this checkout, or of other ``sources``, under a version, and return its copy in ``folder``."""
+    settings = {
+        "VERSION": version,
+        "OUT": str(folder),
+        "PIP_CONSTRAINT": str(ROOT / ".ci/constraints.txt"),
+        "DPKG_DEB_COMPRESSOR_LEVEL": "0",  # the fastest
+    }
     done = subprocess.run(
-        ["systemd/deb/build"], cwd=sources, env={**os.environ, "VERSION": version, "OUT": str(folder)},
-        capture_output=True, text=True, check=False,
-    )  # fmt: skip
+        ["systemd/deb/build"],
+        cwd=sources,
+        env=os.environ | settings,
+        capture_output=True,
+        text=True,
+        check=False,
+    )
     assert done.returncode == 0, done.stderr
     return Path(done.stdout.split()[-1])
 

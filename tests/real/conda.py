@@ -1,13 +1,13 @@
 """Installs test programs that Debian lacks (Kubernetes, podman 5, Nomad) from conda-forge."""
 
-import fcntl
 import hashlib
-import os
 import shutil
 import subprocess
 from pathlib import Path
 
 import pytest
+
+from tests.platforms.common import CACHE, locked
 
 INSTALL_TIMEOUT_S = 1500
 
@@ -20,26 +20,18 @@ def install(name: str, *packages: str) -> Path:
     `pytest.mark.timeout` that allows for INSTALL_TIMEOUT_S.
     """
     digest = hashlib.sha256(" ".join(sorted(packages)).encode()).hexdigest()[:8]
-    prefix = _cache() / f"{name}-{digest}"
+    prefix = CACHE / f"{name}-{digest}"
     complete = prefix / ".complete"
     if complete.exists():
         return prefix
     if shutil.which("micromamba") is None:
         pytest.skip(f"needs micromamba on PATH, to install {' '.join(packages)} from conda-forge")
-    prefix.parent.mkdir(parents=True, exist_ok=True)
-    with prefix.with_name(f"{prefix.name}.lock").open("w") as lock:
-        fcntl.flock(lock, fcntl.LOCK_EX)  # another test run may be installing the same environment
+    with locked(prefix.name):
         if not complete.exists():
             shutil.rmtree(prefix, ignore_errors=True)
             _create(prefix, packages)
             complete.touch()
     return prefix
-
-
-def _cache() -> Path:
-    if chosen := os.environ.get("MESHD_TEST_CACHE"):
-        return Path(chosen)
-    return Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "meshd-tests"
 
 
 def _create(prefix: Path, packages: tuple[str, ...]) -> None:

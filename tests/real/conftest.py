@@ -1,12 +1,13 @@
 """Real runtimes on labs, each with its own state folders in namespaces of its own, and the table of what each client
 did. `make test` runs what is not ``long``; `make test-real` all."""
 
+import fcntl
 import os
 from collections.abc import Generator, Iterator
 from pathlib import Path
 
 import pytest
-from bootedmesh import NEXT, VERSION, build
+from bootedmesh import build
 from realdocker import Engine
 from realtools import Image
 
@@ -110,8 +111,19 @@ def engines(real_lab: Lab, tmp_path_factory: pytest.TempPathFactory) -> Iterator
             engine.down()
 
 
+class Packages(dict[str, Path]):
+    """The Debian package of this checkout, by version. Each is built when a test first asks for it."""
+
+    def __init__(self, folder: Path) -> None:
+        self._folder = folder
+
+    def __missing__(self, version: str) -> Path:
+        with (self._folder / f"meshd_{version}.lock").open("w") as lock:
+            fcntl.flock(lock, fcntl.LOCK_EX)  # another worker may be building it
+            return next(self._folder.glob(f"meshd_{version}_*.deb"), None) or build(version, self._folder)
+
+
 @pytest.fixture(scope="session")
 def packages(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
-    """The Debian package of this checkout, as two versions."""
-    folder = tmp_path_factory.mktemp("deb")
-    return {version: build(version, folder) for version in (VERSION, NEXT)}
+    folder = tmp_path_factory.getbasetemp()
+    return Packages(folder.parent if folder.name.startswith("worker") else folder)

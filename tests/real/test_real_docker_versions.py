@@ -1,6 +1,7 @@
 """The tests' Docker engines are what they claim to be: the requested version, with its lab host's settings."""
 
 import json
+import os
 
 import pytest
 from realdocker import IMAGE, Engine
@@ -10,7 +11,7 @@ from tests.support import dockers
 pytestmark = pytest.mark.long
 
 
-@pytest.mark.parametrize("version", dockers.VERSIONS)
+@pytest.mark.parametrize("version", dockers.VERSIONS[::-1])  # on one host, so also back to an older one
 def test_an_engine_has_the_requested_version_and_its_hosts_resolver(lab, tmp_path, version):
     host = lab.hosts[0]
     host.run("sh", "-c", "echo nameserver 192.0.2.254 >/etc/resolv.conf")
@@ -32,8 +33,9 @@ def test_an_engine_has_the_requested_version_and_its_hosts_resolver(lab, tmp_pat
         engine.down()
 
 
-@pytest.mark.parametrize("version", dockers.VERSIONS)
-def test_lab_up_starts_the_requested_version(tmp_path, version):
-    with dockers.lab_up(tmp_path / "lab", "--hosts=1", "--docker", version=version) as lab:
+@pytest.mark.ci_docker
+def test_lab_up_starts_the_version_in_the_environment(tmp_path):
+    version = os.environ.get("MESHD_DOCKER") or dockers.installed()
+    with dockers.lab_up(tmp_path / "lab", "--hosts=1", "--docker") as lab:
         said = lab.hosts[0].run("docker", "version", "--format", "{{.Client.Version}} {{.Server.Version}}")
     assert [each.split(".")[0] for each in said.stdout.split()] == [str(version)] * 2

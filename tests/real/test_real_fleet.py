@@ -10,7 +10,7 @@ import subprocess
 
 import pytest
 import yaml
-from booted import ROOT, BootedLan, base, install_tools
+from booted import ROOT, BootedLan, base
 from bootedmesh import NETWORK, NEXT, VERSION, ask, build, has_version, knows, pinged, wait_alive, wait_for
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(1800)]
@@ -39,7 +39,6 @@ def folder(tmp_path_factory):
 @pytest.fixture(scope="module")
 def play(lan, folder):
     """Run the playbook on the first three hosts; return its verbose log and the number of changes per host."""
-    install_tools({"ansible-playbook": "ansible-core"})
     lines = ["[meshd]"]
     for host in lan.hosts[:3]:
         ssh = folder / f"ssh-{host.name}"  # stands in for ssh, whose last argument is the remote command

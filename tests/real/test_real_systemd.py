@@ -10,7 +10,7 @@ from functools import partial
 from pathlib import Path
 
 import pytest
-from booted import BootedHost, BootedLan, install_tools, wait_for
+from booted import BootedHost, BootedLan, wait_for
 from bootedmesh import (
     NEXT,
     UNIT_S,
@@ -82,7 +82,6 @@ def test_the_package_brings_whole_man_pages_and_every_file_that_its_manual_links
 
 
 def test_lintian_finds_no_error_in_the_package(packages: dict[str, Path]) -> None:
-    install_tools({"lintian": "lintian"})
     done = subprocess.run(
         ["lintian", "--fail-on", "error", str(packages[VERSION])], capture_output=True, text=True, check=False
     )

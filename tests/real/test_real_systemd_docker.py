@@ -24,6 +24,8 @@ from bootedmesh import (
 )
 from realdocker import image
 
+from tests.support import dockers
+
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 
 IMAGE = "nginx"  # as docs/docker.md calls it: no registry is asked
@@ -96,6 +98,7 @@ def attached(host: BootedHost) -> list[tuple[str, str]]:
 def test_containers_of_two_hosts_reach_each_other(lan: BootedLan) -> None:
     first, second = lan.hosts
     assert first.sh("systemctl is-active docker meshd meshd-docker.socket").split() == ["active"] * 3
+    assert first.sh("docker version --format {{.Server.Version}}").startswith(f"{dockers.default()}.")
     assert reach(first, second)
     for host in lan.hosts:
         assert attached(host) == [("host1", address(first)), ("host2", address(second))]

@@ -5,7 +5,7 @@ import shlex
 import shutil
 from pathlib import Path
 
-from tests.platforms.common import apt_source, cached, call
+from tests.platforms.common import CACHE, apt_source, cached, call, locked
 
 DOWNLOAD_S = 900
 
@@ -16,7 +16,12 @@ def unpack(release: str, *packages: str) -> Path:
     def build(folder: Path) -> None:
         downloads = folder / "downloads"
         downloads.mkdir()
-        call(*_apt(_index(release)), "download", *packages, cwd=downloads, timeout=DOWNLOAD_S)
+        index = CACHE / f"{release}-index"
+        with locked(index.name):
+            (index / "lists/partial").mkdir(parents=True, exist_ok=True)
+            (index / "sources.list").write_text(f"{apt_source(release)}\n")
+            call(*_apt(index), "update", "--error-on=any", timeout=DOWNLOAD_S)
+            call(*_apt(index), "download", *packages, cwd=downloads, timeout=DOWNLOAD_S)
         for package in downloads.glob("*.deb"):
             call("dpkg-deb", "--extract", package, folder)
         shutil.rmtree(downloads)
@@ -45,17 +50,6 @@ def program(release: str, path: str, *packages: str) -> Path:
 
 def _name(release: str, *words: str) -> str:
     return f"{release}-{words[0]}-{hashlib.sha256(' '.join(words).encode()).hexdigest()[:8]}"
-
-
-def _index(release: str) -> Path:
-    """Return a folder with apt's package lists for a release."""
-
-    def build(folder: Path) -> None:
-        (folder / "lists/partial").mkdir(parents=True)
-        (folder / "sources.list").write_text(f"{apt_source(release)}\n")
-        call(*_apt(folder), "update", "--error-on=any", timeout=DOWNLOAD_S)
-
-    return cached(f"{release}-index", build)
 
 
 def _apt(index: Path) -> list[str]:

@@ -42,7 +42,12 @@ def installed() -> int:
 
 def default() -> int:
     """Return the version for tests that name none: MESHD_DOCKER, or else this machine's."""
-    return int(os.environ.get("MESHD_DOCKER", "").partition(".")[0] or installed())
+    return int(os.environ.get("MESHD_DOCKER") or installed())
+
+
+def unpacked(version: int) -> Path:
+    """Return a folder with the files of the packages of Docker 26 or 28."""
+    return debian.unpack(RELEASES[version], *PACKAGES)
 
 
 @cache
@@ -51,7 +56,7 @@ def programs(version: int) -> dict[str, Path]:
     if version == installed():
         root = Path("/")
     elif version in RELEASES and version > installed():
-        root = debian.unpack(RELEASES[version], *PACKAGES)
+        root = unpacked(version)
     else:
         usable = sorted({installed(), *(each for each in VERSIONS if each > installed())})
         raise ValueError(f"this machine cannot run Docker {version}, only {', '.join(map(str, usable))}")
@@ -61,16 +66,22 @@ def programs(version: int) -> dict[str, Path]:
 
 def install(host: Host, version: int) -> None:
     """Make a version's programs the ones that a lab host runs. The host's /usr and /etc are its own."""
-    found = programs(version)
+    found, plugin = programs(version), f"/{PLUGINS}/docker-compose"
     # /usr/sbin is early on a lab host's PATH.
-    links = {f"/usr/sbin/{name}": path for name, path in found.items()}
+    links = {f"/usr/sbin/{name}": str(path) for name, path in found.items()}
     if found["docker-compose"].parent.name == "cli-plugins":
-        links[f"/{PLUGINS}/docker-compose"] = found["docker-compose"]
-    commands = [["mkdir", "-p", f"/{PLUGINS}"]]
-    commands += [["ln", "-sf", str(path), link] for link, path in links.items() if str(path) != link]
+        links[plugin] = str(found["docker-compose"])
+    script = [f"mkdir -p /{PLUGINS}", f"[ ! -L {plugin} ] || rm {plugin}"]
+    for link, path in links.items():
+        if link == path:  # restore this machine's file, if a link to another version has replaced it
+            script.append(
+                f"[ -e {link} -a ! -L {link} ] || cp --remove-destination /proc/{os.getpid()}/root{link} {link}"
+            )
+        else:
+            script.append(shlex.join(["ln", "-sf", path, link]))
     if Path("/etc/docker/daemon.json").exists():  # this machine's settings are not Docker's defaults
-        commands.append(["rm", "-f", "/etc/docker/daemon.json"])
-    done = host.run("sh", "-euc", "\n".join(map(shlex.join, commands)))
+        script.append("rm -f /etc/docker/daemon.json")
+    done = host.run("sh", "-euc", "\n".join(script))
     assert done.returncode == 0, done.stderr
 
 
