@@ -14,10 +14,20 @@ unexport PYTHONDONTWRITEBYTECODE  # Python's container images set it, and recomp
 PREFIX ?= /opt/meshd
 export PREFIX
 
+LONG_TESTS := MESHD_REAL=1 $(BIN)/python -m pytest -q -p no:cacheprovider --workers=4
+DOCKER_TESTS := tests/real/test_real_{docker*,compose,tutorial,overlap,lost_state,systemd_docker}.py
+REAL_PARTS := $(addprefix test-real-,runtimes docker26 docker28 labs platforms)
+MAIN_PARTS := $(addprefix test-main-,runtimes docker26 docker28)
+
+# Each commit has the share after its parent's, so any SHARES commits in a row run every long test.
+SHARES := 16
+SHARE ?= $(shell echo $$(($$(git rev-list --count HEAD) % $(SHARES) + 1)))
+
+.PHONY: $(REAL_PARTS) $(MAIN_PARTS) test-main test-share
 .PHONY: help setup demo quick test test-platforms test-real check reference offered format bench soak mutants deb install clean
 
 help:  ## list the targets
-	@sed -n 's/^\([a-z-]*\):.*## /  make \1\t/p' $(MAKEFILE_LIST) | expand -t 23
+	@sed -n 's/^\([a-z0-9-]*\):.*## /  make \1\t/p' $(MAKEFILE_LIST) | expand -t 28
 
 setup:  ## install missing Debian packages, and create .venv with meshd and meshctl
 	@.ci/setup
@@ -36,9 +46,35 @@ test: setup  ## run the test suite and print a one-line summary
 test-platforms: setup  ## run the demo and kernel tests on Debian 13, and on Debian's Linux 6.1 under QEMU
 	@$(BIN)/python -m tests.platforms.suites quick
 
-test-real: setup  ## run the long tests with real container runtimes, orchestrators, booted systemd and Debian's kernels
-	@MESHD_REAL=1 $(BIN)/python -m pytest -q -p no:cacheprovider tests/real $(ARGS)
-	@MESHD_REAL=1 $(BIN)/python -m pytest -q -p no:cacheprovider -m long tests/lab
+test-main: setup  ## run the main long tests: Docker 26 and 28, Kubernetes, podman 5, firewalls and the upgrade
+	@$(MAKE) --keep-going $(MAIN_PARTS)
+
+test-main-runtimes: setup
+	@$(LONG_TESTS) --no-skips -m ci $(ARGS)
+
+test-main-docker26 test-main-docker28: test-main-docker%: setup
+	@echo "Docker $*:"; MESHD_DOCKER=$* $(LONG_TESTS) --no-skips -m ci_docker tests/real $(ARGS)
+
+test-share: setup  ## run this commit's share of the other long tests, or the one given as SHARE=
+	@echo "share $(SHARE) of $(SHARES); to repeat it: git checkout $$(git rev-parse --short HEAD) && make test-share SHARE=$(SHARE)"
+	@$(LONG_TESTS) -m 'long and not ci' --share=$(SHARE)/$(SHARES) $(ARGS)
+
+test-real: setup  ## run the following five parts, even if one fails; takes hours
+	@$(MAKE) --keep-going $(REAL_PARTS)
+
+test-real-runtimes: setup  ## run tests/real: container runtimes, orchestrators and hosts booted by systemd
+	@$(LONG_TESTS) tests/real $(ARGS)
+
+test-real-docker26: setup  ## run all Docker and Compose tests on Docker 26
+	@MESHD_DOCKER=26 $(LONG_TESTS) $(DOCKER_TESTS) $(ARGS)
+
+test-real-docker28: setup  ## run all Docker and Compose tests on Docker 28
+	@MESHD_DOCKER=28 $(LONG_TESTS) $(DOCKER_TESTS) $(ARGS)
+
+test-real-labs: setup  ## run the long lab tests and simulations
+	@$(LONG_TESTS) -m 'long and not real' $(ARGS)
+
+test-real-platforms: setup  ## run the long tests for Debian 13 and Debian's kernels
 	@$(BIN)/python -m tests.platforms.suites full
 
 check: setup  ## check formatting, lint, types, import rules and interface compatibility

@@ -16,7 +16,7 @@ from meshctl.setup import private_paths
 from meshd.runtime.worker import Worker
 from tests.platforms import marker
 
-pytest_plugins = ["tests.workers"]
+pytest_plugins = ["tests.shares", "tests.workers"]
 
 SOAK = os.environ.get("MESHD_SOAK") == "1"
 REAL = os.environ.get("MESHD_REAL") == "1"

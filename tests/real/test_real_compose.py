@@ -80,6 +80,7 @@ def composed(tmp_path: Path) -> Iterator[list[Compose]]:
 @pytest.mark.conforms(
     "compose", "up", "recreate", "restart", "scale", "down", "ipv4_address and ipv6_address"
 )
+@pytest.mark.ci_docker
 def test_services_of_one_file_meet_across_hosts(composed: list[Compose]) -> None:
     here, there = composed
     (web,) = here.up("web")

@@ -16,7 +16,7 @@ from meshctl.lab import wires
 from meshctl.lab.daemon import tail
 from meshctl.lab.host import wait_for
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(conda.INSTALL_TIMEOUT_S + 4 * START_S)]
+pytestmark = [pytest.mark.long, pytest.mark.ci, pytest.mark.timeout(conda.INSTALL_TIMEOUT_S + 4 * START_S)]
 
 SERVER = r"""
 busybox mkdir /tmp/cgi-bin

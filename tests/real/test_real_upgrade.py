@@ -23,7 +23,8 @@ from tests.lab.labtools import Attached, no_ping_is_lost, pings_between, release
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 
-RELEASES = ("564cdd5", "a2fc07c")
+RELEASES = ("564cdd5", "a2fc07c", pytest.param("a8b0113", marks=pytest.mark.ci))
+"""Released commits. CI tests the upgrade from the last one for every commit."""
 BLUE = "blue"
 NETWORKS = {
     BLUE: ("--ipv6",),
@@ -185,11 +186,11 @@ BEFORE = "0.0.9"
 
 @pytest.mark.timeout(900)
 def test_the_released_debian_package_is_upgraded_and_put_back_without_a_lost_packet(
-    tmp_path: Path, commit: str
+    tmp_path: Path, commit: str, packages: dict[str, Path]
 ) -> None:
     unpack_released(tmp_path / "released", commit=commit)
     old = build(BEFORE, tmp_path, tmp_path / "released")
-    new = build(VERSION, tmp_path)
+    new = packages[VERSION]
     lan = BootedLan(2)
     try:
         form(lan, old)

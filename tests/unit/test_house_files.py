@@ -280,8 +280,8 @@ def test_every_command_that_a_document_names_exists(document: str) -> None:
     text = (ROOT / document).read_text()
     named = set(re.findall(r"meshctl(?: -o json)? ([a-z]+)", text))
     assert named <= set(COMMANDS)
-    targets = set(re.findall(r"(?m)(?:`|^    )make ([a-z-]+)", text))
-    assert targets <= set(re.findall(r"(?m)^([a-z-]+):", (ROOT / "Makefile").read_text()))
+    targets = set(re.findall(r"(?m)(?:`|^    )make ([a-z0-9-]+)", text))
+    assert targets <= set(re.findall(r"(?m)^([a-z0-9-]+):", (ROOT / "Makefile").read_text()))
 
 
 ENGINEERS = ("ARCHITECTURE.md", "docs/addresses.md", "docs/dataplane.md", "docs/keys.md")
