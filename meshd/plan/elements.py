@@ -280,14 +280,12 @@ def _options(spec: SetSpec) -> Iterable[str]:
         yield f"elements = {{ {', '.join(spec.initial)} }}"
 
 
-def commands(
-    elements: Mapping[Element, bytes], table: str, sets: Mapping[str, SetSpec] = SETS, verb: str = "add"
-) -> str:
-    """Return the nft commands that add or delete ``elements`` in ``table``: one line per set, sorted."""
+def commands(elements: Mapping[Element, bytes], table: str, sets: Mapping[str, SetSpec] = SETS) -> str:
+    """Return the nft commands that add ``elements`` to ``table``: one line per set, sorted."""
     by_set: dict[str, list[str]] = {}
     for of in sorted(elements):
         by_set.setdefault(of.set, []).append(text(of, elements[of], sets))
     return "".join(
-        f"{verb} element {sets[name].family} {table} {PREFIX}{name} {{ {', '.join(listed)} }}\n"
+        f"add element {sets[name].family} {table} {PREFIX}{name} {{ {', '.join(listed)} }}\n"
         for name, listed in by_set.items()
     )

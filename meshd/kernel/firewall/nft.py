@@ -1,5 +1,9 @@
 """Manages our nftables tables: nft(8) creates them as a whole, and netlink changes their set elements.
 
+New tables get their first elements in nft's own transaction, so that no rule ever sees an empty set. But nft
+does not always store what it is given: version 1.1.7 swaps the bytes of a key of the type ``ct zone``. So the
+elements are then read back, and any set that differs is rewritten by netlink.
+
 To recognise its rules even after a restart, the daemon adds an empty chain, the "seal". The chain's name
 holds two hashes: one of the ruleset text, and one of nft's listing of the tables that the text created. While
 the listing still has that hash, the rules are unchanged. The hash excludes handles, counters and set
@@ -15,9 +19,11 @@ import re
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
+import structlog
+
 from meshd.errors import KernelError
 from meshd.kernel.firewall import nftelements, nfttool
-from meshd.kernel.firewall.nftsocket import NftSocket, fits_one_batch
+from meshd.kernel.firewall.nftsocket import NftSocket
 from meshd.kernel.netlink.own_events import OwnEvents
 from meshd.plan import names
 from meshd.plan.elements import (
@@ -28,11 +34,12 @@ from meshd.plan.elements import (
     Elements,
     SetSpec,
     Usage,
-    commands,
     fits,
     key_fields,
 )
 from meshd.plan.firewall import script
+
+log = structlog.get_logger("meshd.firewall")
 
 UNKNOWN = "# our tables, not as meshd set them"
 """The placeholder that is reported as the ruleset text if meshd does not recognise its nftables tables.
@@ -158,7 +165,8 @@ class Firewall:
     def set(self, text: str, elements: Mapping[Element, bytes] | None = None) -> bool:
         """Replace the tables with ``text`` and ``elements`` in one transaction. An empty text deletes them.
 
-        Return False if the tables already matched. Raises KernelError, leaving the old tables in place.
+        Return False if the tables already matched. Raises KernelError. If nft refuses the text, the old
+        tables stay in place.
         """
         elements = dict(elements or {})
         if self.current(text) == (text, elements):
@@ -190,13 +198,7 @@ class Firewall:
     def _commit(self, gone: Elements, new: Elements) -> list[KernelError]:
         table, sets = self.table, self._sets
         messages = [*nftelements.delete(table, gone, sets), *nftelements.put(table, new, sets)]
-        if not self._of_feature or fits_one_batch(messages):
-            return self.socket.commit(messages)
-        try:  # the transaction is too large for our socket; nft(8) enlarges its buffer to fit
-            self.socket.run(commands(gone, table, sets, "delete") + commands(new, table, sets))
-        except KernelError as error:
-            return [error]
-        return []
+        return self.socket.commit(messages, whole=self._of_feature)
 
     def _replace(self, text: str, elements: Elements) -> None:
         epoch, self._epoch = self.socket.epoch(), None
@@ -210,9 +212,23 @@ class Firewall:
         self.socket.run(clear + script(text, elements | self._learned_to_keep(), self.table, self._sets))
         self._text, self.elements = "", {}
         if created := self._families():
+            self._correct(elements)
             listing, _ = self._listing(created)
             self.socket.run(f"add chain {created[0]} {self.table} {PREFIX}seal_{_hash(text)}_{listing}\n")
         self._text, self.elements, self._epoch = text, elements, epoch
+
+    def _correct(self, elements: Elements) -> None:
+        """Rewrite the sets that do not hold exactly ``elements``, in one transaction. Raises KernelError."""
+        wrong = {element.set for element, _ in self.held().items() ^ elements.items()}
+        if not wrong:
+            return
+        log.info("nft stored other set elements than it was given", table=self.table, sets=sorted(wrong))
+        right = {element: data for element, data in elements.items() if element.set in wrong}
+        flushes = [nftelements.flush(self.table, name, self._sets) for name in wrong]
+        messages = [*flushes, *nftelements.put(self.table, right, self._sets)]
+        if refused := self.socket.commit(messages, whole=True):
+            what = f"the set elements that nft loaded into the table {self.table} could not be corrected"
+            raise KernelError(what, errno=refused[0].errno, words=refused[0].words)
 
     def _former(self, elements: Elements) -> list[tuple[str, str]]:
         """Return the name and family of each table that this cluster created under another VXLAN port.

@@ -60,6 +60,11 @@ def delete(table: str, elements: Mapping[Element, bytes], sets: Mapping[str, Set
     return _messages(NFT_MSG_DELSETELEM, 0, table, elements, sets)
 
 
+def flush(table: str, name: str, sets: Mapping[str, SetSpec] = SETS) -> bytes:
+    """Pack the message that deletes all elements of an nftables set or map."""
+    return request(NFT_MSG_DELSETELEM, sets[name].family, _where(table, PREFIX + name))
+
+
 def dump_request(family: str, table: str, name: str) -> bytes:
     """Pack the dump request for the set that the kernel knows as ``name``."""
     return request(NFT_MSG_GETSETELEM, family, _where(table, name))

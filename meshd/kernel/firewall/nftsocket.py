@@ -22,11 +22,6 @@ NFTA_TABLE_NAME, NFTA_GEN_ID = 1, 1
 _NO_NF_TABLES = (errno.EINVAL, errno.EOPNOTSUPP)
 
 
-def fits_one_batch(messages: Sequence[bytes]) -> bool:
-    """Return whether ``NftSocket.commit`` sends these messages as a single transaction."""
-    return sum(map(len, messages)) <= NETLINK_BATCH_BYTES
-
-
 class NftSocket:
     """The connection that all of meshd's tables share. Methods block; use one thread at a time."""
 
@@ -61,10 +56,10 @@ class NftSocket:
             return None
         return int.from_bytes(frames.attributes(answer, nftelements.BODY_BYTES).get(NFTA_GEN_ID, b""), "big")
 
-    def commit(self, messages: Sequence[bytes]) -> list[KernelError]:
+    def commit(self, messages: Sequence[bytes], *, whole: bool = False) -> list[KernelError]:
         """Send messages as an nftables transaction, and return any errors.
 
-        Messages that exceed NETLINK_BATCH_BYTES are split into several transactions.
+        Messages that exceed NETLINK_BATCH_BYTES are split into several transactions, unless ``whole`` is set.
 
         A single transaction carries the value that we expect the kernel's transaction counter to have, so its
         success shows that no other program has changed the ruleset. If the kernel rejects that value, the
@@ -74,13 +69,14 @@ class NftSocket:
         if link is None or not messages:
             return []
         known, self._expected = self._expected, None
-        if known is not None and fits_one_batch(messages):
-            refused = link.atomically(messages, nftelements.begin(known), nftelements.END)
+        whole = whole or sum(map(len, messages)) <= NETLINK_BATCH_BYTES
+        if known is not None and whole:
+            refused = link.atomically(messages, nftelements.begin(known), nftelements.END, whole=True)
             if not refused:
                 self._expected = _after(known)
             if not any(error.errno == errno.ERESTART for error in refused):
                 return refused
-        return link.atomically(messages, nftelements.begin(), nftelements.END)
+        return link.atomically(messages, nftelements.begin(), nftelements.END, whole=whole)
 
     def run(self, script: str) -> None:
         """Run an nft(8) script that changes the ruleset, as one transaction. Raises KernelError."""

@@ -28,7 +28,7 @@ NETLINK_REPLY_S = 10.0  # receive timeout; the kernel answers at once, so a miss
 NETLINK_ROUTE, NETLINK_NETFILTER = 0, 12
 SOL_NETLINK = 270
 NETLINK_ADD_MEMBERSHIP, NETLINK_CAP_ACK, NETLINK_EXT_ACK, NETLINK_GET_STRICT_CHK = 1, 10, 11, 12
-SO_RCVBUFFORCE, SO_RCVTIMEO = 33, 20
+SO_SNDBUFFORCE, SO_RCVBUFFORCE, SO_RCVTIMEO = 32, 33, 20
 SIOCGIFINDEX, SIOCGSKNS = 0x8933, 0x894C  # linux/sockios.h; SIOCGSKNS needs CAP_NET_ADMIN
 
 _IFREQ = struct.Struct("=16si20x")  # struct ifreq (linux/if.h): name, ifindex, the rest of the union
@@ -46,6 +46,14 @@ def enlarge_receive_buffer(sock: socket.socket, receive_bytes: int) -> None:
         sock.setsockopt(socket.SOL_SOCKET, SO_RCVBUFFORCE, receive_bytes)
     except PermissionError:
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, receive_bytes)
+
+
+def _enlarge_send_buffer(sock: socket.socket, send_bytes: int) -> None:
+    """Make room for one datagram of this size. In a user namespace, the size is capped at wmem_max."""
+    try:
+        sock.setsockopt(socket.SOL_SOCKET, SO_SNDBUFFORCE, send_bytes)
+    except PermissionError:
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, send_bytes)
 
 
 def open_socket(protocol: int, receive_bytes: int) -> socket.socket:
@@ -155,20 +163,24 @@ class Netlink:
         errors = self._ask(data, [size] * count, batch * size).errors
         return [errors.get(index) for index in range(count)] if errors else [None] * count
 
-    def atomically(self, messages: Sequence[bytes], begin: bytes, end: bytes) -> list[KernelError]:
+    def atomically(
+        self, messages: Sequence[bytes], begin: bytes, end: bytes, *, whole: bool = False
+    ) -> list[KernelError]:
         """Send nf_tables requests as one transaction between ``begin`` and ``end``, and return any errors.
 
-        If the requests exceed NETLINK_BATCH_BYTES, they are split into several transactions, and none is sent
-        after one has failed. The acknowledgement is requested on the last request and not on ``end``, because
-        kernels before 6.10 never acknowledge ``end``.
+        Requests that exceed NETLINK_BATCH_BYTES are split into several transactions, and none is sent after
+        one has failed. With ``whole``, the send buffer is enlarged instead. The acknowledgement is requested
+        on the last request and not on ``end``, because kernels before 6.10 never acknowledge ``end``.
         """
-        for _, batch in _batches(messages):
+        for _, batch in [(0, messages)] if whole else _batches(messages):
             first = self._number(len(batch) + 2)
             data = bytearray(b"".join([begin, *batch, end]))
             _number_all(data, [*map(len, [begin, *batch, end])], first)
             data[len(data) - len(end) - len(batch[-1]) + 6] |= frames.ACK
             answers = _Answers(first, first + len(batch))
             try:
+                if whole and len(data) > config.NETLINK_BATCH_BYTES:
+                    _enlarge_send_buffer(self._sock, len(data))
                 self.send(data)
                 while not answers.add(self._receive()) and 0 not in answers.errors:
                     pass

@@ -21,7 +21,7 @@ from meshd.plan.view import View
 from meshd.services.balancer import Balancer
 from meshd.services.table import ServiceTable
 from meshd.state.endpoints import EndpointIndex
-from tests.support import sockets
+from tests.support import nfts, sockets
 from tests.support.lab_services import PROTOCOLS, br_netfilter_modes
 from tests.support.sockets import Server, ask
 
@@ -70,6 +70,16 @@ def program(ns, me, network, endpoints, published):
 @pytest.mark.guest
 @pytest.mark.parametrize("kind", ["overlay", "internal", "bridge"])
 def test_callers_reach_a_backend_with_their_own_address(kind):
+    check_calls(kind)
+
+
+@pytest.mark.parametrize("release", [pytest.param(each, marks=nfts.DOWNLOADS) for each in nfts.NEWER])
+def test_a_published_service_answers_on_every_host_with_a_newer_nft(monkeypatch, release):
+    nfts.use(monkeypatch, release)
+    check_calls("overlay")
+
+
+def check_calls(kind):
     lab, (first, second) = wires.new_id(), HOSTS
     driver = "bridge" if kind == "bridge" else "overlay"
     network = Network("blue", driver, SUBNETS, vni=7, mtu=1450, internal=kind == "internal")

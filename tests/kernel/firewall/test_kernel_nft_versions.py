@@ -1,0 +1,146 @@
+"""The kernel holds the set elements that meshd loads, whichever nft is installed."""
+
+import itertools
+
+import pytest
+
+from meshd.dns.redirect import Redirect
+from meshd.errors import KernelError
+from meshd.kernel.firewall import nftelements
+from meshd.kernel.firewall.nft import UNKNOWN, Firewall
+from meshd.kernel.firewall.rulesets import RulesetTables
+from meshd.kernel.netlink.own_events import OwnEvents
+from meshd.monitor import frames
+from meshd.plan.elements import FIELDS, SETS, Element, encode
+from meshd.plan.firewall import render
+from meshd.plan.rulesets import Ruleset
+from meshd.policy import chains
+from meshd.services import rules
+from tests.support import nfts
+
+TEXT = render(gossip_port=7947, vxlan_port=4789)
+POLICY = Ruleset("policy", chains.SETS, {chains.FAMILY: chains.CHAINS})
+RULESETS = (POLICY, rules.services(bytes(16)), rules.published(), Redirect(), frames.ruleset())
+RELEASES = (nfts.INSTALLED, *nfts.NEWER)
+
+
+def each_of(*cases):
+    """Make a parameter of each tuple of releases."""
+    return [pytest.param(*case, marks=nfts.DOWNLOADS if {*case} & {*nfts.NEWER} else ()) for case in cases]
+
+
+def packed(kinds, first=6):
+    """Pack fields whose bytes all differ, so that any change of their order shows."""
+    fields = [
+        b"mo1" if "ifname" in kind else bytes(range(first, first + FIELDS[kind].size)) for kind in kinds
+    ]
+    return encode(kinds, fields)
+
+
+def examples(sets):
+    """Return an element for each set that the daemon fills. An interval set gets a point and a range."""
+    found = {}
+    for name, spec in sets.items():
+        keys = [packed(spec.key)]
+        if spec.interval:
+            keys = [packed(spec.key) * 2, packed(spec.key, 30) + packed(spec.key, 31)]
+        if not spec.learned:
+            found |= {Element(name, key): packed(spec.data) for key in keys}
+    return found
+
+
+@pytest.fixture
+def start(netns):
+    """Return a function that gives the main tables' Firewall of a daemon that has just started."""
+    opened = []
+    yield lambda: opened.append(Firewall(OwnEvents())) or opened[-1]
+    for each in opened:
+        each.close()
+
+
+def converge(netns, firewall):
+    """Write all tables, as a daemon does at its start."""
+    netns.call(firewall.set, TEXT, examples(SETS))
+    for ruleset in RULESETS:
+        tables = RulesetTables(ruleset, firewall)
+        netns.call(tables.change, examples(ruleset.sets))
+        netns.call(lambda tables=tables: tables.repair(deletions=True))
+
+
+def assert_exact(netns, firewall):
+    """Check all tables with a Firewall that has cached nothing."""
+    assert netns.call(firewall.current, TEXT) == (TEXT, examples(SETS))
+    for ruleset in RULESETS:
+        sibling = firewall.sibling(ruleset.name, ruleset.sets)
+        text = ruleset.text(sibling.table)
+        assert netns.call(sibling.current, text) == (text, examples(ruleset.sets))
+
+
+@pytest.mark.parametrize(("old", "new"), each_of(*itertools.pairwise(RELEASES)))
+def test_all_tables_are_exact_after_nft_is_upgraded(netns, start, monkeypatch, old, new):
+    for release in (old, new):
+        nfts.use(monkeypatch, release)
+        converge(netns, start())
+    assert_exact(netns, start())
+
+
+@pytest.mark.parametrize(
+    ("saver", "loader"), each_of(*zip(RELEASES, RELEASES, strict=True), (RELEASES[0], RELEASES[-1]))
+)
+def test_all_tables_are_exact_after_a_load_and_after_a_saved_ruleset_is_restored(
+    netns, start, monkeypatch, saver, loader
+):
+    nfts.use(monkeypatch, saver)
+    converge(netns, start())
+    assert_exact(netns, start())
+    saved = netns.run("nft", "list", "ruleset").stdout
+    netns.run("nft", "flush", "ruleset")
+    nfts.use(monkeypatch, loader)
+    netns.run("nft", "-f", "-", input=saved)
+    # The tables that drop packets must be right even before the daemon starts.
+    assert netns.call(start().held) == examples(SETS)
+    assert netns.call(start().sibling(POLICY.name, POLICY.sets).held) == examples(POLICY.sets)
+    converge(netns, start())
+    assert_exact(netns, start())
+
+
+@pytest.mark.parametrize("release", each_of(*zip(RELEASES)))
+def test_the_tables_that_drop_packets_are_right_from_their_first_transaction(
+    netns, start, monkeypatch, release
+):
+    nfts.use(monkeypatch, release)
+    monkeypatch.setattr(Firewall, "_correct", lambda *_: None)
+    netns.call(start().set, TEXT, examples(SETS))
+    assert netns.call(start().held) == examples(SETS)
+    # Also fill the sets that rules fill, because their elements are carried over when the rules change.
+    filled = {name: spec._replace(learned=False) for name, spec in POLICY.sets.items()}
+    policy = start().sibling(POLICY.name, filled)
+    netns.call(policy.set, POLICY.text(policy.table), examples(filled))
+    assert netns.call(policy.held) == examples(filled)
+
+
+FAULTS = {
+    "other key": "/^add element/s/6[.]7[.]8[.]9/9.8.7.6/",
+    "other data": "/^add element/s/ : 908:706/ : 1:1/",
+    "no elements": "/^add element/d",
+    "one more": "/^add element.* m_addresses4 /s/{/{ 192.0.2.1,/",
+}
+
+
+@pytest.mark.parametrize("fault", FAULTS)
+def test_elements_that_nft_stores_wrongly_are_corrected(netns, start, monkeypatch, tmp_path, fault):
+    flushed, flush = [], nftelements.flush
+    monkeypatch.setattr(nftelements, "flush", lambda *args: flushed.append(args) or flush(*args))
+    nfts.use_faulty(monkeypatch, tmp_path, FAULTS[fault])
+    policy, wanted = start().sibling(POLICY.name, POLICY.sets), examples(POLICY.sets)
+    netns.call(policy.set, POLICY.text(policy.table), wanted)
+    assert netns.call(policy.held) == wanted
+    assert flushed, "the fault must have had an effect"
+
+
+def test_tables_that_cannot_be_corrected_are_an_error_and_a_difference(netns, start, monkeypatch, tmp_path):
+    nfts.use_faulty(monkeypatch, tmp_path, "s/m_vips4/m_other/")
+    firewall = start()
+    with pytest.raises(KernelError, match="could not be corrected"):
+        netns.call(firewall.set, TEXT, examples(SETS))
+    assert netns.call(firewall.current, TEXT) == (UNKNOWN, {})
