@@ -196,6 +196,7 @@ class FirewallSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """[firewall]"""
 
     open_forward: bool = True
+    enable_forwarding: bool = True
 
 
 class DnsSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

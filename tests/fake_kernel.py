@@ -37,6 +37,49 @@ class FakeTables:
         return {}
 
 
+class FakeOpenings:
+    """``wanted`` is the latest wish for forward chains. The next repair reports the ``edits``."""
+
+    def __init__(self):
+        self.wanted, self.edits, self.blocked, self.repairs = None, [], {"forward": {}}, 0
+
+    def ensure(self, hook, *, wanted):
+        self.wanted = wanted
+        return []
+
+    def repair(self):
+        self.repairs += 1
+        edits, self.edits = self.edits, []
+        return edits
+
+    def findings(self):
+        return [], []
+
+
+class FakeTransit:
+    """``switches`` holds the value of the forwarding switch, by IP version."""
+
+    def __init__(self):
+        self.switches, self.limited = {4: 1, 6: 1}, set()
+
+    def enable(self, version):
+        self.switches[version] = self.switches[version] or 2
+        self.repair()
+
+    def is_outdated(self):
+        return self.limited != {version for version, value in self.switches.items() if value == 2}
+
+    def repair(self):
+        self.limited = {version for version, value in self.switches.items() if value == 2}
+        return []
+
+    def findings(self):
+        return [], []
+
+    def remove(self):
+        self.limited = set()
+
+
 class FakeKernel:
     """``state`` is the namespace; ``log`` what was applied, call by call; ``refuse`` maps ops to errors."""
 
@@ -49,6 +92,7 @@ class FakeKernel:
         self.foreign = []
         self.devices = {}
         self._by_mac = ()
+        self.openings, self.transit = FakeOpenings(), FakeTransit()
 
     def tables_of(self, ruleset):
         return self.tables.setdefault(ruleset.name, FakeTables())
@@ -182,10 +226,6 @@ class FakeKernel:
                 s.elements[element] = data
             case ops.DelElement(element):
                 del s.elements[element]
-            case ops.PutForwardAccepts(chain):
-                s.forward_chains[chain] = msgspec.structs.replace(s.forward_chains[chain], accepts=2)
-            case ops.DelForwardAccepts(chain):
-                s.forward_chains[chain] = msgspec.structs.replace(s.forward_chains[chain], accepts=0)
 
     def _need(self, dev):
         if dev not in self.state.links:

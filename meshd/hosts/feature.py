@@ -94,7 +94,7 @@ def _hooks(cluster: Cluster) -> Hooks:
             Job(lambda: cluster.alarms.update(EXPOSED, exposed(secrets(cluster.settings)))),
             Job(lambda: cluster.alarms.update(NAMESAKES, namesakes(cluster.members.values()))),
             Job(lambda: cluster.alarms.update(ALONE, solitude.look(cluster))),
-            Job(lambda: cluster.alarms.update(health.SHUT, health.shut(cluster.reconciler.failures()))),
+            Job(lambda: cluster.alarms.update(health.SHUT, health.shut(cluster.reconciler.blocked()))),
             Job(partial(admission_checks.look, cluster)),
             Job(partial(operators.look, cluster)),
             Job(check_addresses),

@@ -11,7 +11,7 @@ from meshd.hosts.address_checks import unanswered
 from meshd.hosts.mtuwatch import MISMATCH, MtuWatch
 from meshd.networks import encryption
 from meshd.plan import desired
-from meshd.plan.changes.ops import Op, PutForwardAccepts
+from meshd.plan.changes.kinds import Named
 from meshd.plan.host.forwarding import advice
 from meshd.runtime import wakeups
 from meshd.runtime.cluster import Cluster
@@ -88,10 +88,9 @@ def check_disk(cluster: Cluster) -> None:
         cluster.alarms.clear(DISK)
 
 
-def shut(failures: Mapping[Op, KernelError]) -> Alarm | None:
+def shut(blocked: Mapping[Named, KernelError]) -> Alarm | None:
     """Return an alarm if meshd could not add its accept rules to another firewall's forward chain."""
-    found = [(op, error) for op, error in failures.items() if isinstance(op, PutForwardAccepts)]
-    for op, error in found[:1]:
-        more = f" (meshctl diff has {len(found) - 1} more)" if len(found) > 1 else ""
-        return SHUT(f"{op.named[1]} are missing{more}: {error.problem}", remedy=error.remedy)
+    for (_, what), error in [*blocked.items()][:1]:
+        more = f" (meshctl diff has {len(blocked) - 1} more)" if len(blocked) > 1 else ""
+        return SHUT(f"{what} are missing{more}: {error.problem}", remedy=error.remedy)
     return None

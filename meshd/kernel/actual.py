@@ -20,7 +20,6 @@ from meshd.config import ROUTE_PROTOCOL
 from meshd.kernel.devices import linkdump
 from meshd.kernel.devices.containers import ContainerDevices
 from meshd.kernel.devices.linkdump import LinkInfo
-from meshd.kernel.firewall.forwardaccepts import ForwardAccepts
 from meshd.kernel.firewall.nft import Firewall
 from meshd.kernel.netlink import netlink
 from meshd.kernel.rows import addresses, fdbdump, hostroutes, nexthops, rows
@@ -38,7 +37,6 @@ _OF_TUNNEL = (names.TUNNEL, names.SINK)
 def dump(
     link: netlink.Netlink,
     firewall: Firewall,
-    accepts: ForwardAccepts,
     mark: str,
     text: str,
     container_devices: ContainerDevices,
@@ -64,7 +62,6 @@ def dump(
     expected_on = {name: kernel for kernel in expected for name in kernel.links}
     _neighbours(link, devices, expected_on, found)
     found.ours.firewall, found.ours.elements = firewall.current(text)
-    found.ours.forward_chains = accepts.read()
     _fdb(fdb, devices, expected_on, found)
     return found
 

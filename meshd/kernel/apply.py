@@ -16,7 +16,6 @@ from meshd.errors import KernelError
 from meshd.kernel.devices.links import Links, PeerSpec
 from meshd.kernel.failures import about
 from meshd.kernel.firewall.conntrack import Conntrack
-from meshd.kernel.firewall.forwardaccepts import ForwardAccepts
 from meshd.kernel.firewall.nft import Firewall
 from meshd.kernel.netlink import netlink
 from meshd.kernel.netlink.own_events import OwnEvents
@@ -35,7 +34,6 @@ from meshd.plan.changes.ops import (
     PutAddr,
     PutElement,
     PutFdb,
-    PutForwardAccepts,
     PutLink,
     PutRows,
     RemakeLink,
@@ -72,12 +70,10 @@ class Applier:
         link: netlink.Netlink,
         links: Links,
         firewall: Firewall,
-        accepts: ForwardAccepts,
         echoes: OwnEvents,
         conntrack: Conntrack,
     ) -> None:
         self._netlink = link
-        self._forward_accepts = accepts
         self._links = links
         self._firewall = firewall
         self._echoes = echoes
@@ -153,10 +149,7 @@ class Applier:
             return outcome
         if kind in (PutElement, DelElement):
             return [self._refusal(self._change_elements, kind, ops)] * len(ops)
-        if kind is SetFirewall:
-            return [self._refusal(self._set_firewall, op) for op in ops]
-        write = self._forward_accepts.open if kind is PutForwardAccepts else self._forward_accepts.leave
-        return [self._refusal(write, op.key) for op in ops]
+        return [self._refusal(self._set_firewall, op) for op in ops]
 
     @staticmethod
     def _refusal(call: Callable[..., None], *args: object) -> KernelError | None:

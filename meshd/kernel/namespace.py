@@ -18,12 +18,13 @@ from meshd.kernel.devices.links import Links, PeerSpec
 from meshd.kernel.devices.vxlans import ForeignVxlan
 from meshd.kernel.firewall import nfttool
 from meshd.kernel.firewall.conntrack import Conntrack
-from meshd.kernel.firewall.forwardaccepts import ForwardAccepts
 from meshd.kernel.firewall.nameserver import NameServerAccess
 from meshd.kernel.firewall.nft import Firewall, ForeignPort
+from meshd.kernel.firewall.openings import Openings
 from meshd.kernel.firewall.packetwatch import PacketWatch
 from meshd.kernel.firewall.rulesets import RulesetTables
 from meshd.kernel.host import forwarding, neighlimits, offload, sockets, underlay
+from meshd.kernel.host.transit import Transit
 from meshd.kernel.host.underlay import HostRoute, Underlay
 from meshd.kernel.netlink import netlink
 from meshd.kernel.netlink.own_events import OwnEvents
@@ -61,12 +62,11 @@ class Namespace:
         self._table = names.table(vxlan_port)
         self._firewall = Firewall(self._echoes, self._table)
         self._conntrack = Conntrack()
-        generation = self._firewall.socket.generation
-        self._forward_accepts = ForwardAccepts(self._echoes, generation, self._table)
-        self._applier = Applier(
-            self._netlink, self._links, self._firewall, self._forward_accepts, self._echoes, self._conntrack
-        )
-        self.names = NameServerAccess(generation, self._echoes, self._netlink)
+        self._applier = Applier(self._netlink, self._links, self._firewall, self._echoes, self._conntrack)
+        # meshd's rules in other programs' firewalls
+        self.openings = Openings(self._echoes, self._firewall.socket.generation, self._table)
+        self.transit = Transit(self._netlink, self._firewall)  # IP forwarding
+        self.names = NameServerAccess(self.openings, self._netlink)
         self.packets = PacketWatch(self._firewall, self._echoes, self._table)
         self._wireguard: Wireguard | None = None
         self._ahead: Prefetch | None = None
@@ -97,7 +97,7 @@ class Namespace:
         """
         ahead, self._ahead = self._ahead or Prefetch(), None
         return actual.dump(
-            self._netlink, self._firewall, self._forward_accepts, cluster_mark, firewall,
+            self._netlink, self._firewall, cluster_mark, firewall,
             self._container_devices, self._vxlan_port, ahead.chunks(), expected,
         )  # fmt: skip
 

@@ -134,21 +134,6 @@ def member_elements(view: View) -> Elements:
     return firewall.member_elements(facts.vtep for facts in view.hosts.values())
 
 
-def forward_chains(
-    view: View, text: str, found: Mapping[objects.ForwardChain, objects.ForwardState]
-) -> dict[objects.ForwardChain, objects.ForwardState]:
-    """Return the desired state of other programs' forward chains.
-
-    ``found`` holds the chains that exist, and ``text`` is the text of meshd's own tables. meshd's accept
-    rules belong only in chains that would otherwise drop its packets.
-    """
-    opened = bool(text) and view.open_forward
-    return {
-        chain: objects.ForwardState(state.shut, objects.FORWARD_ACCEPTS if opened and state.shut else 0)
-        for chain, state in found.items()
-    }
-
-
 def outward(here: Iterable[Network], version: int) -> Iterator[str]:
     """Yield the names of the networks in ``here`` that need external access over IP ``version`` 4 or 6."""
     return (

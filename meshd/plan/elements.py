@@ -77,6 +77,7 @@ FIELDS: dict[str, Field] = {
     "mark": Field(4, lambda value: f"{int.from_bytes(value, sys.byteorder):#010x}"),
     "classid": Field(4, _classid),
     "ct zone": Field(2, lambda value: str(int.from_bytes(value, sys.byteorder))),
+    "nf_proto": Field(1, lambda value: {2: "ipv4", 10: "ipv6"}.get(value[0], str(value[0]))),
     "inet_proto": Field(1, lambda value: PROTOCOL_NAMES.get(value[0], str(value[0]))),
     "inet_service": Field(2, lambda value: str(int.from_bytes(value, "big"))),
     "@th,96,24": Field(3, lambda value: f"0x{value.hex()}"),  # the VNI of a VXLAN packet

@@ -28,7 +28,7 @@ answer pings.
 
 ``closed``: an internal network can reach the host's name server, but no other service on the host. On any
 network, the name server's address offers nothing but DNS, because other firewalls accept all traffic to that
-address (kernel/firewall/queryaccepts.py). Neighbour discovery is allowed so that the name server can be found
+address (plan/host/openings.py). Neighbour discovery is allowed so that the name server can be found
 over IPv6. It reveals only the bridge's own addresses. TCP replies are accepted because this host's health
 checks need them. Port 0 is accepted because connections to an internal network's service are redirected there
 if the service has no backends, so that the kernel refuses them.

@@ -4,7 +4,7 @@ All of them are derived from ids, so the daemon finds its devices again after a 
 """
 
 import hashlib
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 
 from meshd.config import VXLAN_PORT
 from meshd.model import ID_BYTES, EndpointId, HostId, NetworkId
@@ -48,10 +48,13 @@ PATH_PROBE = "0:3f"
 other local processes. Setting it takes CAP_NET_ADMIN, and a veth clears it."""
 
 BRIDGE = "mo"
+ANY_BRIDGE = BRIDGE + "?" * NAME_HEX
+"""A made-up bridge name, to test whether other firewalls' rules would match a future bridge of ours."""
 HOST = BRIDGE + "x"
 """The name prefix of --host-access devices. Other firewalls' accept rules for "mo*" cover them too."""
 VXLAN, VETH, PEER, CONTAINER_DEVICE, SHIM, TUNNEL = "mv", "mh", "mp", "mu", "ms", "mw"
 SINK = "md"
+RESOLVED = "moresolved"  # the device on which `meshctl dns host` configures systemd-resolved
 PREFIXES = (HOST, BRIDGE, VXLAN, VETH, PEER, CONTAINER_DEVICE, SHIM, TUNNEL, SINK)
 
 MAC_FOLLOWS = b"itsmac"  # in the id of an adopted endpoint, separates the lost id's first bytes from the MAC
@@ -65,6 +68,11 @@ def table(vxlan_port: int) -> str:
     Two clusters on one host use different ports, and so get separate tables.
     """
     return MARK if vxlan_port == VXLAN_PORT else f"{MARK}-{vxlan_port}"
+
+
+def is_our_table(name: str) -> bool:
+    """Return whether an nftables table belongs to any meshd cluster on this host, judging by its name."""
+    return name.partition("_")[0].partition("-")[0] == MARK
 
 
 def vxlan_port(table_name: str) -> int:
@@ -112,6 +120,13 @@ def is_ours(name: str) -> bool:
     """Return whether a name has the form of meshd's device names. Only the alias proves ownership."""
     hex_part = name.removeprefix(next((prefix for prefix in PREFIXES if name.startswith(prefix)), name))
     return len(hex_part) == NAME_HEX and not hex_part.strip("0123456789abcdef")
+
+
+def lookalikes(devices: Iterable[str]) -> list[str]:
+    """Return the names that start like those of meshd's bridges, but belong to other programs' devices."""
+    return sorted(
+        name for name in devices if name.startswith(BRIDGE) and not is_ours(name) and name != RESOLVED
+    )
 
 
 def _local_mac(seed: bytes) -> bytes:

@@ -155,11 +155,8 @@ class NeighKey(msgspec.Struct, frozen=True, order=True, gc=False):
     ip: bytes  # packed
 
 
-FORWARD_ACCEPTS = 2  # the accept rules that meshd adds to another program's chain: one for each direction
-
-
-class ForwardChain(msgspec.Struct, frozen=True, order=True):
-    """Another program's firewall chain that forwarded packets pass through."""
+class Chain(msgspec.Struct, frozen=True, order=True):
+    """A chain of another program's firewall."""
 
     family: str
     table: str
@@ -167,13 +164,6 @@ class ForwardChain(msgspec.Struct, frozen=True, order=True):
 
     def __str__(self) -> str:
         return f"{self.family} {self.table} {self.chain}"
-
-
-class ForwardState(msgspec.Struct, frozen=True):
-    """The state of another program's firewall chain that forwarded packets pass through."""
-
-    shut: bool  # the chain would drop containers' packets without meshd's accept rules
-    accepts: int  # how many of meshd's accept rules the chain has; a full set is FORWARD_ACCEPTS
 
 
 class Kernel(msgspec.Struct):
@@ -189,8 +179,6 @@ class Kernel(msgspec.Struct):
     fdb: dict[FdbKey, FdbTarget] = {}
     neigh: dict[NeighKey, bytes] = {}
     elements: dict[Element, bytes] = {}
-    # Other programs' forward chains. A chain needs meshd's accept rules only if it drops meshd's packets.
-    forward_chains: dict[ForwardChain, ForwardState] = {}
     firewall: str = ""  # meshd's nftables tables in nft's syntax, with empty sets; "" if they do not exist
 
 

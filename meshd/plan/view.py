@@ -41,6 +41,7 @@ class View(msgspec.Struct, frozen=True):
     aged: frozenset[HostId] = frozenset()
     source: "View | None" = None  # if this view has only some endpoints: the original view, which has all
     open_forward: bool = True  # meshd may add accept rules to other firewalls' forward chains
+    enable_forwarding: bool = True  # meshd may turn on IP forwarding for its networks
     bridges: Mapping[bytes, Bridge] = {}  # LAN bridges, by id
     # Endpoints that are being attached: the kernel is programmed before their records are written. A copy of
     # the view lists them among its ordinary endpoints and attachments.

@@ -203,6 +203,7 @@ class Cluster(Tables):
             gossip_port=self.bound.port,
             aged=self.aged,
             open_forward=self.settings.firewall.open_forward,
+            enable_forwarding=self.settings.firewall.enable_forwarding,
             bridges=self.bridges,
             kept=self.kept,
             services=self.served.services,

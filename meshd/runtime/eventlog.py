@@ -1,7 +1,7 @@
 """Reports cluster changes as events (`meshctl events`), log entries and alarms. It changes no records."""
 
 from collections import Counter
-from collections.abc import Iterable, Sequence, Set
+from collections.abc import Iterable, Set
 from typing import get_args
 
 import structlog
@@ -24,7 +24,7 @@ from meshd.model import (
 from meshd.node import NodeEvent, Renewed
 from meshd.plan import names
 from meshd.plan.changes import kinds
-from meshd.plan.changes.ops import DelForwardAccepts, PutForwardAccepts
+from meshd.plan.objects import Chain
 from meshd.runtime import reports
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.hooks import Hooks
@@ -65,16 +65,13 @@ class EventLog:
         log.warning("kernel repaired", count=len(named), objects=shown)
         self._publish("kernel-repaired", count=len(named), objects=shown)
 
-    def passed_through(self, ops: Sequence[PutForwardAccepts | DelForwardAccepts]) -> None:
+    def passed_through(self, chain: Chain, added: bool) -> None:
         """Report that accept rules were added to, or removed from, another firewall's forward chain."""
-        for op in ops:
-            chain = str(op.key)
-            if isinstance(op, PutForwardAccepts):
-                log.info("added accept rules to another firewall that drops forwarded packets", chain=chain)
-                self._publish("forward-opened", chain=chain)
-            else:
-                log.info("removed accept rules that another firewall no longer needs", chain=chain)
-                self._publish("forward-left", chain=chain)
+        if added:
+            log.info("added accept rules to another firewall that drops forwarded packets", chain=str(chain))
+        else:
+            log.info("removed accept rules that another firewall no longer needs", chain=str(chain))
+        self._publish("forward-opened" if added else "forward-left", chain=str(chain))
 
     def report_flapping(self, objects: Set[kinds.Named]) -> None:
         """Raise or clear the alarm about kernel objects that another program keeps changing."""
@@ -251,6 +248,6 @@ def hooks(cluster: Cluster) -> Hooks:
             reports.KernelRepaired: lambda event: events.repaired(op.named for op in event.ops),
             reports.ExtrasRepaired: lambda event: events.repaired(event.objects),
             reports.KernelFight: lambda event: events.report_flapping(event.objects),
-            reports.ForwardAcceptsChanged: lambda event: events.passed_through(event.ops),
+            reports.ForwardAcceptsChanged: lambda event: events.passed_through(*event),
         },
     )

@@ -13,7 +13,7 @@ import math
 import time
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence, Set
 from contextlib import ExitStack, asynccontextmanager, contextmanager
-from typing import NamedTuple, TypeVar, TypeVarTuple, cast
+from typing import NamedTuple, TypeVar, TypeVarTuple
 
 import msgspec
 import trio
@@ -27,16 +27,17 @@ from meshd.model import Attachment, Endpoint, EndpointId, NetworkId
 from meshd.plan import names
 from meshd.plan.changes.kernelcache import KernelCache
 from meshd.plan.changes.kinds import Named
-from meshd.plan.changes.ops import DelForwardAccepts, Op, PutForwardAccepts, singly
+from meshd.plan.changes.ops import Op, singly
 from meshd.plan.changes.rowevents import EntryEvent, RowKey
-from meshd.plan.desired import desired_parts
+from meshd.plan.desired import BRIDGED_DRIVERS, desired_parts
 from meshd.plan.elements import Element, Usage
 from meshd.plan.firewall import render
 from meshd.plan.objects import Finding, NeighKey
 from meshd.plan.rulesets import Ruleset
 from meshd.plan.tunnel import Tunnel
 from meshd.plan.view import View
-from meshd.runtime import reports
+from meshd.runtime import reports, wakeups
+from meshd.runtime.passage import Passage
 from meshd.runtime.rulesets import Rulesets
 from meshd.runtime.singleflight import SingleFlight
 from meshd.runtime.tunnels import Tunnels
@@ -51,10 +52,12 @@ DUMP_AGAIN_S = 1.0  # minimum interval between full comparisons when netlink eve
 # While kernel objects without a record await deletion: how often to check whether this host is in sync with
 # its peers, which is the condition for deleting them.
 DELETIONS_ASKED_S = 1.0
+# While the host forwards only meshd's packets: how often to check whether another program has turned
+# forwarding on too. The kernel does not always send an event for that.
+SWITCH_READ_S = 1.0
 
 T = TypeVar("T")
 Args = TypeVarTuple("Args")
-AcceptsOp = PutForwardAccepts | DelForwardAccepts
 
 
 class _Coming(NamedTuple):
@@ -107,6 +110,9 @@ class Reconciler:
         self._worker = Worker("meshd-kernel")
         self._cache = KernelCache()  # accessed only by the worker thread
         self._rulesets = Rulesets()
+        self._passage = Passage(namespace.openings, namespace.transit)
+        # When the next check of other firewalls and of IP forwarding is due, and the earliest time for it.
+        self._tend_at, self._tend_rested = math.inf, -math.inf
         self._diff = SingleFlight(self._look)
         self._publish()
         self._dirty: set[NetworkId] = set()
@@ -152,9 +158,10 @@ class Reconciler:
         await self.in_kernel_thread(self._rulesets.tables(ruleset).unlearn, learned)
 
     async def remove_rulesets(self) -> None:
-        """Delete the features' nftables tables after this host has left the cluster. Raises KernelError."""
+        """Undo the remaining firewall changes after this host has left the cluster. Raises KernelError."""
         for tables in self._rulesets.release():
             await self.in_kernel_thread(tables.remove)
+        await self.in_kernel_thread(self._passage.remove)
 
     async def start(self) -> None:
         """Read the kernel, adopt existing objects and add missing ones, but delete nothing.
@@ -243,6 +250,7 @@ class Reconciler:
             others_rows = self._others_rows or not self._found_none
             found = await self.in_kernel_thread(self._inspect, view, self._tunnel(), others_rows)
             await self.in_kernel_thread(self._rulesets.add_findings, self._rulesets.active(), found)
+            await self.in_kernel_thread(self._passage.add_findings, found)
             if marked == self._marked:
                 return found
             if before is not None:
@@ -329,6 +337,10 @@ class Reconciler:
         """Return the operations that the kernel has rejected. The next full comparison retries them."""
         return self._failed
 
+    def blocked(self) -> Mapping[Named, KernelError]:
+        """Return the accept rules that could not be added to other firewalls' forward chains, and why."""
+        return self._passage.blocked
+
     def counts(self) -> dict[str, int]:
         """Count the kernel objects known to be ``missing`` or ``stale`` (unwanted), without a new dump."""
         return self._counts
@@ -340,6 +352,9 @@ class Reconciler:
         """For each kernel event, repair the changed FDB or neighbour entry or schedule a full comparison."""
         async for event in self._events:
             now = trio.current_time()
+            if isinstance(event, Overrun) or _changes_host(event):
+                self._tend_at = min(self._tend_at, max(now + EVENT_SETTLE_S, self._tend_rested))
+                self._wake.set()
             self._others_rows |= isinstance(event, Overrun) or (event.what == "fdb" and not event.mine)
             if isinstance(event, Overrun):
                 self._overran = True
@@ -360,6 +375,16 @@ class Reconciler:
                 self._quiet_by = now + DUMP_AGAIN_S
             self._compare_at = math.inf
             self._ask_compare(min(now + EVENT_SETTLE_S, self._quiet_by))
+
+    def _let_pass(self, view: View, changed: Set[NetworkId]) -> None:
+        """Let the host forward the packets of its networks among ``changed``. Runs in the kernel thread."""
+        here = (view.networks[id_] for id_ in self._cache.networks() & changed if id_ in view.networks)
+        bridged = (network for network in here if network.driver in BRIDGED_DRIVERS)
+        self._passage.follow(view, bridged, in_use=bool(self._cache.have.firewall))
+
+    def _report_passage(self) -> None:
+        for event in self._passage.take_reports():
+            self._report(event)
 
     def _matters(self, event: KernelEvent) -> bool:
         """Return whether a kernel event concerns a LAN bridge, or the parent interface of an endpoint.
@@ -401,7 +426,13 @@ class Reconciler:
             if self._deletions_allowed():
                 await self._compare(deletions=True)
                 return
-        due = min(due, now + self._loop.every_s)
+        transit = self._namespace.transit
+        if now >= self._tend_at or (transit.limited and now >= self._tend_rested and transit.is_outdated()):
+            await self._tend()
+            return
+        due = min(due, now + self._loop.every_s, self._tend_at)
+        if transit.limited:
+            due = min(due, wakeups.after(SWITCH_READ_S))
         with trio.move_on_at(min(due, self._ask_at) if self._withheld else due):
             await self._wake.wait()
 
@@ -416,23 +447,22 @@ class Reconciler:
         peers = {each.attachment.host_if: each.spec for each in self._coming.values()}
         tunnel_wanted, elements = self._tunnel(), self._rulesets.take_changes()
 
-        def work() -> list[AcceptsOp]:
+        def work() -> None:
             self._rulesets.write(elements)
             networks = dirty
             if everything:
                 networks = dirty | view.networks.keys() | view.bridges.keys() | self._cache.networks()
             ops = self._cache.change(view, networks, endpoints, deletions=deletions)
             self._within_tunnel(ops, tunnel_wanted, deletions=deletions, peers=peers)
+            self._let_pass(view, networks | endpoints.keys())
             self._publish()
-            return self._done_to_accepts(ops)
 
-        accepts_changed = await self.in_kernel_thread(work)
+        await self.in_kernel_thread(work)
         self._try_refused_again()
         self._applied = marked
         self._progress.set()
         self._progress = trio.Event()
-        if accepts_changed:
-            self._report(reports.ForwardAcceptsChanged(accepts_changed))
+        self._report_passage()
 
     async def _put_back(self) -> None:
         """Repair the FDB and neighbour entries that netlink events reported as changed.
@@ -458,6 +488,27 @@ class Reconciler:
         if not clear:
             self._ask_compare(trio.current_time() + EVENT_SETTLE_S)
 
+    async def _tend(self) -> None:
+        """Follow other programs' changes to their firewalls and to IP forwarding.
+
+        A full comparison would do that too, but is too slow to run for every rule that Docker adds.
+        """
+        self._tend_at, now, fights = math.inf, trio.current_time(), self._fights
+
+        def work() -> None:
+            self._cache.fights.note_rules(self._passage.repair(), now)
+            self._publish()
+
+        await self.in_kernel_thread(work)
+        took = trio.current_time() - now
+        rest = SWITCH_READ_S if self._passage.failed else min(COMPARE_REST * took, SWITCH_READ_S)
+        self._tend_rested = now + took + rest
+        self._tend_at = max(self._tend_at, self._tend_rested)
+        self._try_refused_again()
+        self._report_passage()
+        if self._fights != fights:
+            self._report(reports.KernelFight(self._fights))
+
     async def _compare(self, *, deletions: bool) -> None:
         """Dump the kernel, repair all differences, and report changes made by other programs."""
         first = self._compared == -math.inf
@@ -470,7 +521,7 @@ class Reconciler:
             self._rulesets.offer_inherited()
         elements, rulesets = self._rulesets.take_changes(), self._rulesets.active()
 
-        def work() -> tuple[list[Op], list[AcceptsOp]]:
+        def work() -> list[Op]:
             self._rulesets.write(elements)  # write firewall rules first, since they may protect containers
             mended.extend(self._rulesets.repair(rulesets, deletions=deletions))
             rules = render(gossip_port=view.gossip_port, vxlan_port=view.vxlan_port)
@@ -484,15 +535,16 @@ class Reconciler:
             unrecorded = self._cache.unrecorded()
             mended.extend(self._within_tunnel(ops, tunnel_wanted, deletions=deletions, look=True))
             deleted.extend(name for name in unrecorded if name not in self._cache.have.links)
+            self._let_pass(view, view.networks.keys())
+            self._cache.fights.note_rules(self._passage.repair(), now)
             self._publish()
-            done = [op for op in repairs if op not in self._cache.failed]
-            return done, [op for op in self._done_to_accepts(ops) if op not in done]
+            return [op for op in repairs if op not in self._cache.failed]
 
         try:
-            repaired, accepts_changed = await self.in_kernel_thread(self._counted, work)
+            repaired = await self.in_kernel_thread(self._counted, work)
             self.trouble = None
         except KernelError as error:
-            repaired, accepts_changed, self.trouble = [], [], error
+            repaired, self.trouble = [], error
         self._compared = trio.current_time()
         self._try_refused_again()
         if repaired and not first:
@@ -501,8 +553,7 @@ class Reconciler:
             self._report(reports.DevicesCutOff(deleted))
         if mended:
             self._report(reports.ExtrasRepaired(mended))
-        if accepts_changed:
-            self._report(reports.ForwardAcceptsChanged(accepts_changed))
+        self._report_passage()
         if self._fights != fights:
             self._report(reports.KernelFight(self._fights))
 
@@ -520,7 +571,8 @@ class Reconciler:
         An operation that was rejected while a device was being created or deleted usually succeeds a moment
         later.
         """
-        if not self._failed and self.tunnels.trouble is None and not self._rulesets.failed():
+        refused = self._failed or self._rulesets.failed() or self._passage.failed or self._passage.blocked
+        if not refused and self.tunnels.trouble is None:
             self._refused_wait = REFUSED_AGAIN_S
         elif self._compare_at == math.inf:
             self._ask_compare(trio.current_time() + self._refused_wait)
@@ -558,16 +610,6 @@ class Reconciler:
             refused = [(op, error) for op in singly(ops)]
         self._cache.done(ops, refused)
 
-    def _done_to_accepts(self, ops: Sequence[Op]) -> list[AcceptsOp]:
-        """Return the operations that succeeded in adding or removing accept rules in another firewall.
-
-        Runs in the kernel thread.
-        """
-        kinds = PutForwardAccepts, DelForwardAccepts
-        # Compare types directly, because isinstance is too slow for 300,000 operations.
-        done = [op for op in ops if type(op) in kinds and op not in self._cache.failed]
-        return cast("list[AcceptsOp]", done)
-
     def _inspect(
         self, view: View, tunnel_wanted: Tunnel | None, others_rows: bool
     ) -> dict[str, list[Finding]]:
@@ -598,13 +640,19 @@ class Reconciler:
         self._vanished = dict(self._cache.vanished)
         self._orphans = dict(self._cache.orphans)
         self._counts = self._cache.counts()
-        self._counts["missing"] += self._rulesets.failed()
+        self._counts["missing"] += self._rulesets.failed() + len(self._passage.blocked)
         self._withheld = self._cache.withheld or self._rulesets.inherit()
         self._fights: Set[Named] = frozenset(self._cache.fights.going)
 
 
 def _about_fdb(found: Iterable[Finding]) -> bool:
     return any(finding.object == "fdb" for finding in found)
+
+
+def _changes_host(event: KernelEvent) -> bool:
+    """Return whether another program has changed its firewall or one of its devices."""
+    others_device = event.what == "link" and not names.is_ours(event.name)
+    return not event.mine and (others_device or event.what == "other firewall")
 
 
 def _concerns_us(event: KernelEvent) -> bool:
@@ -614,7 +662,11 @@ def _concerns_us(event: KernelEvent) -> bool:
     (the kernel creates thousands), or devices that are being moved into a container. A macvlan or ipvlan in a
     container produces no events here, so the next full comparison checks it.
     """
-    if event.mine or event.name.startswith((names.PEER, names.CONTAINER_DEVICE)):
+    if (
+        event.mine
+        or event.what == "other firewall"
+        or event.name.startswith((names.PEER, names.CONTAINER_DEVICE))
+    ):
         return False
     if isinstance(event.row, NeighKey) and ipaddress.ip_address(event.row.ip).is_multicast:
         return False

@@ -5,7 +5,8 @@ from typing import NamedTuple
 
 from meshd.model import Network, NetworkId
 from meshd.plan.changes.kinds import Named
-from meshd.plan.changes.ops import DelForwardAccepts, Op, PutForwardAccepts
+from meshd.plan.changes.ops import Op
+from meshd.plan.objects import Chain
 
 
 class SubnetsChanged(NamedTuple):
@@ -22,7 +23,7 @@ class KernelRepaired(NamedTuple):
 
 
 class ExtrasRepaired(NamedTuple):
-    """The reconciler has repaired the WireGuard tunnel or a feature's ruleset."""
+    """The reconciler has repaired the WireGuard tunnel, a ruleset or meshd's rules in another firewall."""
 
     objects: Sequence[Named]
 
@@ -49,4 +50,5 @@ class ForwardAcceptsChanged(NamedTuple):
     This event is not sent when meshd only restores rules that another program had deleted.
     """
 
-    ops: Sequence[PutForwardAccepts | DelForwardAccepts]
+    chain: Chain
+    added: bool

@@ -318,12 +318,10 @@ def test_what_is_on_an_operators_bridge_is_the_hosts_own_and_its_routes_are_not_
     monkeypatch.setattr(
         "meshd.kernel.rows.hostroutes.read", lambda *_, protocol=0: protocols.add(protocol) or []
     )
-    netns.run("nft", "table ip t { chain c { type filter hook forward priority 0; policy drop; }; }")
     with netns.call(Namespace) as netns.kernel:
         found = dump(netns)
     assert ([*found.ours.links], found.ours.addrs, found.foreign) == (["br0"], {}, [])
     assert protocols == {ROUTE_PROTOCOL}
-    assert [*map(str, found.ours.forward_chains)] == ["ip t c"]
 
 
 @pytest.mark.parametrize(

@@ -15,7 +15,7 @@ from meshd.kernel.rows import addresses, rows
 from meshd.plan.changes import ops
 from meshd.plan.changes.stale_flows import FlowChanges, Published
 from meshd.plan.elements import data, element
-from meshd.plan.objects import Addr, FdbKey, FdbTarget, ForwardChain, Link, NeighKey, Route
+from meshd.plan.objects import Addr, FdbKey, FdbTarget, Link, NeighKey, Route
 from tests.kernel.layout import ip
 from tests.kernel.scripted import Scripted, raising, refusal
 
@@ -31,12 +31,12 @@ class Rig(Scripted):
 
     def __init__(self):
         super().__init__()
-        self.links, self.firewall, self.accepts = (Mock() for _ in range(3))
+        self.links, self.firewall = Mock(), Mock()
         self.links.indices.return_value, self.firewall.elements = INDEX, {}
         self.firewall.learned = lambda _: {}
         self.echoes, self.sends, self.filled, self.answers = OwnEvents(), [], [], []
         self.echoes.listens, self.echoes.fill = True, self.filled.append
-        self.applier = Applier(self, self.links, self.firewall, self.accepts, self.echoes, Conntrack())
+        self.applier = Applier(self, self.links, self.firewall, self.echoes, Conntrack())
 
     def transact(self, messages):
         assert self.echoes.at_work
@@ -183,8 +183,7 @@ def test_only_the_guards_of_a_device_that_was_not_deleted_stay(rig):
     rig.links.delete.return_value = rig.links.ensure.return_value = [BUSY]
     guard, other = (ops.DelElement(element("ports", name)) for name in (b"mh1", b"mh2"))
     failing = [ops.PutLink(Link("mh2", "veth", "", 0)), ops.DelLink("mh1"), ops.SetFirewall(""), guard]
-    leave = ops.DelForwardAccepts(ForwardChain("ip", "filter", "FORWARD"))
-    assert [*rig.apply(*failing, other, ops.SetFirewall("text"), leave)] == failing
+    assert [*rig.apply(*failing, other, ops.SetFirewall("text"))] == failing
     assert rig.firewall.mock_calls == [call.change({}, {other.key: b""}), call.set("text", {})]
 
 

@@ -32,6 +32,7 @@ on the hosts."""
 SOURCES = ("/etc/apt/sources.list", "/etc/apt/sources.list.d/debian.sources")
 UDEV_UNITS = ("systemd-udevd.service", "systemd-udevd-kernel.socket", "systemd-udevd-control.socket")
 """These do not start where /sys is read-only, as it is here. udev can still configure new network devices, over netlink."""
+NOT_FORWARDING = {"ipv4/ip_forward": "0", "ipv6/conf/all/forwarding": "0"}  # the kernel's defaults
 BOOT_S = 60.0
 LOOK_EVERY_S = 0.02
 POWER_OFF = signal.SIGRTMIN + 4  # systemd(1)
@@ -222,6 +223,7 @@ class BootedLan:
             wires.make_lan(self.id, count)
             for number in range(1, count + 1):
                 self.hosts.append(BootedHost(self.id, number, layers, self.scratch))
+                wires.set_sysctls(self.hosts[-1].ns, NOT_FORWARDING)
             for host in self.hosts:
                 prepare(host)
                 host.boot()

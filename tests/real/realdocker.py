@@ -22,6 +22,7 @@ from pathlib import Path
 from typing import Any
 
 from meshctl.errors import Failed
+from meshctl.lab import wires
 from meshctl.lab.docker import _cgroup_mounts
 from meshctl.lab.host import Host, wait_for
 from tests.support import dockers
@@ -73,6 +74,8 @@ class Engine:
     # --- life -------------------------------------------------------------------------------------------------
     def up(self, *flags: str) -> None:
         """Start both daemons and make the image."""
+        # Docker sets the policy of FORWARD to DROP only if it turns on forwarding itself, as it does on real hosts.
+        wires.set_sysctls(self.host.ns, {"ipv4/ip_forward": "0"})
         self.begin(*flags)
         self.well("import", "-c", 'CMD ["sleep","100000"]', str(image(self.dir.parent)), IMAGE)
 

@@ -59,7 +59,7 @@ def test_what_pip_installs_is_a_host_of_systemds_and_goes_again(host: BootedHost
     wait_ready(host)
     wait_in_sync(host)
     assert host.sh("systemctl is-enabled meshd.service meshd.socket").split() == ["enabled", "enabled"]
-    assert host.sh("sysctl -n net.ipv4.ip_forward").strip() == "1"
+    assert host.sh("sysctl -n net.ipv4.conf.all.arp_notify").strip() == "1"
     assert f"Uid:\t{host.sh('id -u meshd').strip()}\t" in host.sh(f"cat /proc/{main_pid(host)}/status")
 
     host.power_off()

@@ -209,6 +209,9 @@ class FakeReconciler:
     def failures(self):
         return dict(self.refused)
 
+    def blocked(self):
+        return {}
+
     async def diff(self):
         return self.found
 

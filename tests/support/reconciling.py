@@ -8,7 +8,7 @@ from meshd.kernel.netlink.watch import KernelEvent
 from meshd.plan import names
 from meshd.plan.changes.rowevents import EntryEvent
 from meshd.plan.desired import desired
-from meshd.plan.objects import ForwardChain, NeighKey
+from meshd.plan.objects import Chain, NeighKey
 from meshd.runtime.reconcile import Reconciler
 from tests.fake_kernel import FakeKernel
 from tests.plan_world import BLUE, A, blue_on_two_hosts, id_of, ip4
@@ -42,7 +42,8 @@ class Rig:
             report=reporting(
                 KernelRepaired=lambda done: self.repairs.append(list(done)),
                 KernelFight=lambda objects: self.fights.append(set(objects)),
-                ForwardAcceptsChanged=lambda done: self.forward_chains.append(list(done)),
+                ForwardAcceptsChanged=lambda *told: self.forward_chains.append(told),
+                ExtrasRepaired=self.repairs.append,
             ),
         )
 
@@ -94,4 +95,4 @@ class Coming:
         return found
 
 
-FORWARD_CHAIN = ForwardChain("ip", "filter", "FORWARD")
+FORWARD_CHAIN = Chain("ip", "filter", "FORWARD")

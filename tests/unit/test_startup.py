@@ -22,6 +22,7 @@ from meshd.hosts.ownaddress import OwnAddress
 from meshd.hosts.ringkeys import RingFile
 from meshd.hosts.seeds import Seeds
 from meshd.hosts.views import seeds
+from meshd.kernel.firewall.openings import Edit
 from meshd.kernel.netlink.watch import KernelEvent
 from meshd.messages import Query
 from meshd.model import Address, Endpoint, Forgotten, HostFacts, Kind, MemberFacts
@@ -29,7 +30,7 @@ from meshd.node import Node, Trust
 from meshd.node.core import ALONE_S
 from meshd.plan import names
 from meshd.plan.changes.flapping import FIGHT_REPAIRS_PER_MIN
-from meshd.plan.objects import ForwardChain, ForwardState
+from meshd.plan.objects import Chain
 from meshd.runtime.streams import FAILURES
 from meshd.state import capabilities
 from meshd.storage import identity
@@ -350,13 +351,10 @@ async def test_what_others_do_to_the_kernel_reaches_whom_it_concerns(server, moc
         server.send_event.send_nowait(KernelEvent("address", 2, "card0"))
         await passes(mock_clock, 1)
         assert steps.take() == ["address", "bridges"]
-        for _ in range(1 + FIGHT_REPAIRS_PER_MIN):
-            server.state.forward_chains[ForwardChain("ip", "filter", "FORWARD")] = ForwardState(
-                shut=True, accepts=0
-            )
-            server.send_event.send_nowait(KernelEvent("route", 0, ""))
+        for what in ("added", *["restored"] * FIGHT_REPAIRS_PER_MIN):
+            server.openings.edits = [Edit(Chain("ip", "filter", "FORWARD"), what)]
+            server.send_event.send_nowait(KernelEvent("other firewall"))
             await passes(mock_clock, 5)
-        assert steps == ["bridges"] * FIGHT_REPAIRS_PER_MIN
         told = [event["kind"] for event in cluster.events.kept()[before:]]
         assert told == ["forward-opened", *["kernel-repaired"] * FIGHT_REPAIRS_PER_MIN, "kernel-fight"]
 
@@ -387,11 +385,11 @@ async def test_all_repairs_of_the_kernel_and_of_the_tunnel_are_counted(server, m
     server.wireguard = lambda secret: FakeWireguard()
     monkeypatch.setattr(startup.Cluster, "tunnel", lambda *_: WANT)
     async with server.reconciling() as cluster:
-        chains = [ForwardChain(family, "filter", "FORWARD") for family in ("ip", "ip6")]
+        chains = [Chain(family, "filter", "FORWARD") for family in ("ip", "ip6")]
         await blue_with_web(cluster)
         cluster.wireguard.seen.peers.clear()
-        for _ in range(2):  # the first accepts are no repair
-            server.state.forward_chains.update(dict.fromkeys(chains, ForwardState(shut=True, accepts=0)))
+        for what in ("added", "restored"):
+            server.openings.edits = [Edit(chain, what) for chain in chains]
             server.send_event.send_nowait(KernelEvent("route", 0, ""))
             await passes(mock_clock, 5)
         assert [event["count"] for event in cluster.events.kept() if event["kind"] == "kernel-repaired"] == [

@@ -27,6 +27,7 @@ while [ "$1" != -- ]; do
 done
 shift
 {private_paths.SHOW}
+for tree in /proc/sys/net/ipv[46]/conf; do mount --bind "$tree" "$tree"; done
 for tree in /etc /etc/meshd /proc/sys /proc/sys/net; do mount -o remount,bind,ro "$tree"; done
 exec "$@"
 """

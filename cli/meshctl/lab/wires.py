@@ -97,7 +97,7 @@ def make_lan(lab: str, hosts: int, mtu: int = UNDERLAY_MTU) -> None:
     for number in range(1, hosts + 1):
         host = host_namespace(lab, number)
         ip("netns", "add", host)
-        # The settings that systemd/90-meshd.conf applies on a real host.
+        # The settings of systemd/90-meshd.conf. A lab host also forwards for everyone, so it can be a router.
         settings = {
             "ipv4/ip_forward": "1",
             "ipv4/conf/all/arp_notify": "1",

@@ -147,7 +147,7 @@ def write(scripts: Path, root: Path) -> tuple[list[Path], bool]:
             path = root / ACCEPT_RA
             # Keep the accept_ra settings that earlier installs wrote. They are derived from the host's IPv6
             # default route, which may be missing right now.
-            lines = {*(path.read_text().splitlines() if path.exists() else ()), *_accept_ra()}
+            lines = {*(path.read_text().splitlines() if path.exists() else ()), *_run_script("accept-ra")}
             new |= files.put(path, "".join(f"{line}\n" for line in sorted(lines)).encode(), 0o644)
             written.append(path)
     except OSError as error:
@@ -161,9 +161,9 @@ def _word(program: Path) -> str:
     return text if PLAIN_WORD.fullmatch(text) else json.dumps(text, ensure_ascii=False)
 
 
-def _accept_ra() -> list[str]:
-    """Return the sysctl settings that preserve this host's IPv6 default route when forwarding is enabled."""
-    command = ["/bin/sh", str(texts() / "accept-ra")]
+def _run_script(name: str) -> list[str]:
+    """Run one of the shell scripts that the Debian package also uses, and return the lines that it prints."""
+    command = ["/bin/sh", str(texts() / name)]
     return subprocess.run(command, capture_output=True, text=True, check=False).stdout.splitlines()
 
 
@@ -178,6 +178,8 @@ def _apply() -> None:
         systemd.call("/bin/sh", str(texts() / "apply-sysctl"), *settings, hint=hint)
     except CommandError as error:
         warn(f"{error.what}; meshctl status shows what is missing on this host")
+    for line in _run_script("check-docker"):
+        warn(line)
     if systemd.runs():
         systemd.call("systemctl", "daemon-reload", hint=hint)
         systemd.call("systemctl", "restart", "systemd-modules-load.service", hint=hint)

@@ -2,8 +2,11 @@
 
 import contextlib
 import errno
+import functools
 import ipaddress
+import re
 import socket
+from collections.abc import Iterator
 from typing import Any, NamedTuple
 
 from meshd.errors import KernelError
@@ -14,12 +17,14 @@ from meshd.kernel.netlink import frames, netlink
 from meshd.kernel.netlink.own_events import OwnEvents
 from meshd.kernel.rows import addresses
 from meshd.plan import names
+from meshd.plan.host import openings
 from meshd.plan.host.verdicts import Packet
+from meshd.plan.objects import Chain
 
-NFTA_TABLE_OWNER = 7
-ANY_BRIDGE = names.BRIDGE + "?" * names.NAME_HEX
-"""A made-up bridge name, to test whether other firewalls' rules would match a future bridge of ours."""
+NFT_MSG_NEWRULE, NFT_MSG_GETRULE = 6, 7
+NFTA_TABLE_OWNER, NFTA_RULE_TABLE, NFTA_RULE_HANDLE, NFTA_RULE_EXPRESSIONS = 7, 1, 3, 4
 
+_BRIDGE_PATTERN = re.compile(r"m[ox]\*")  # earlier versions also had rules for devices named mx*
 _ABOUT = "reading other tables' chains"
 
 
@@ -32,42 +37,116 @@ def listing(echoes: OwnEvents, kind: str, *what: str) -> list[dict[str, Any]]:
         raise KernelError(_ABOUT, errno=errno.EBADMSG, words=f"not JSON: {error}") from None
 
 
+def _rules_of(echoes: OwnEvents, family: str, table: str) -> list[dict[str, Any]]:
+    """List the rules of a table, also if its name is an nft keyword. Raises KernelError."""
+    try:
+        return listing(echoes, "rule", "table", family, table)
+    except KernelError:
+        return [rule for rule in listing(echoes, "rule", "ruleset", family) if rule["table"] == table]
+
+
 def is_on_hook(chain: dict[str, Any], hook: str) -> bool:
     """Return whether a chain in nft's JSON listing is a base chain that sees IP packets at ``hook``."""
     return chain.get("hook") == hook and chain["family"] in ("ip", "ip6", "inet")
 
 
-class Table:
-    """The rules of another program's nftables table. Each chain is read at most once."""
+def chain_of(listed: dict[str, Any]) -> Chain:
+    """Identify a chain in nft's JSON listing."""
+    return Chain(listed["family"], listed["table"], listed["name"])
 
-    def __init__(self, echoes: OwnEvents, family: str, name: str) -> None:
+
+class Table:
+    """Another program's nftables table. ``names`` lists its chains, each of which is read at most once."""
+
+    def __init__(self, echoes: OwnEvents, family: str, name: str, chain_names: list[str]) -> None:
         self._echoes = echoes
         self._place = (family, name)
+        self.names = chain_names
+        self.is_owned = is_owned(family, name)
         self.chains: dict[str, list[dict[str, Any]]] = {}  # the rules that have been read, by chain
-        self._complete = False
-        # nft 1.0.6 cannot list a whole table that another program has locked with the flag ``owner``. If the
-        # listing fails, each chain is read later, when its rules are needed.
-        with contextlib.suppress(KernelError):
-            for rule in listing(echoes, "rule", "table", family, name):
+        # nft 1.0.6 cannot list a whole table that is locked, so each chain is read when its rules are needed.
+        if not self.is_owned:
+            rules = _rules_of(echoes, family, name)
+            self._restore_comments(rules)
+            for rule in rules:
                 self.chains.setdefault(rule["chain"], []).append(rule)
-            self._complete = True
 
     def rules(self, chain: str) -> list[dict[str, Any]]:
         """Return the rules of a chain.
 
         Return [] if the chain was just deleted, or if nft rejects its name.
         """
-        if not self._complete and chain not in self.chains:
+        if self.is_owned and chain not in self.chains:
             self.chains[chain] = []
             with contextlib.suppress(KernelError):
                 self.chains[chain] = listing(self._echoes, "rule", "chain", *self._place, chain)
         return self.chains.get(chain, [])
 
+    def _restore_comments(self, rules: list[dict[str, Any]]) -> None:
+        """Fill in the comments of meshd's rules that went through iptables-save and iptables-restore.
+
+        Such a comment has become an iptables extension, whose text nft does not show.
+        """
+        unclear = {
+            rule["handle"]: rule
+            for rule in rules
+            if any("xt" in part for part in rule["expr"]) and _BRIDGE_PATTERN.search(str(rule["expr"]))
+        }
+        if not unclear:
+            return
+        family, name = self._place
+        request = nftelements.request(NFT_MSG_GETRULE, family, frames.string(NFTA_RULE_TABLE, name))
+        with _netfilter() as link:
+            chunks = link.dump(request)
+        for _, said in frames.parse(
+            chunks, nftelements.SUBSYSTEM << 8 | NFT_MSG_NEWRULE, nftelements.NFGENMSG
+        ):
+            if rule := unclear.get(int.from_bytes(said[NFTA_RULE_HANDLE])):
+                texts = said[NFTA_RULE_EXPRESSIONS].decode("latin-1").split("\0")
+                rule["comment"] = next(filter(openings.COMMENT.fullmatch, texts), "")
+
+
+class Firewalls:
+    """The other programs' nftables tables at one value of the kernel's transaction counter, read on demand.
+
+    ``generation`` is None if the kernel has no nftables. Methods raise KernelError.
+    """
+
+    def __init__(self, echoes: OwnEvents, generation: int | None) -> None:
+        self.generation = generation
+        self._echoes = echoes
+        self._tables: dict[tuple[str, str], Table] = {}
+
+    def on(self, hook: str) -> dict[Table, list[dict[str, Any]]]:
+        """Return the base chains on a hook, by table."""
+        found: dict[Table, list[dict[str, Any]]] = {}
+        for chain in self._chains:
+            if is_on_hook(chain, hook) and not names.is_our_table(chain["table"]):
+                found.setdefault(self._table(chain["family"], chain["table"]), []).append(chain)
+        return found
+
+    @functools.cached_property
+    def _chains(self) -> list[dict[str, Any]]:
+        return [] if self.generation is None else listing(self._echoes, "chain", "chains")
+
+    def _table(self, *place: str) -> Table:
+        family, name = place
+        if (family, name) not in self._tables:
+            chains = [each["name"] for each in self._chains if (each["family"], each["table"]) == place]
+            self._tables[family, name] = Table(self._echoes, family, name, chains)
+        return self._tables[family, name]
+
+
+@contextlib.contextmanager
+def _netfilter() -> Iterator[netlink.Netlink]:
+    with failures.converted(_ABOUT), contextlib.closing(netlink.Netlink(netlink.NETLINK_NETFILTER)) as link:
+        yield link
+
 
 def is_owned(family: str, table: str) -> bool:
     """Return whether an nftables table has the flag ``owner``, so that only its creator can change it."""
     request = nftelements.request(NFT_MSG_GETTABLE, family, frames.string(NFTA_TABLE_NAME, table))
-    with failures.converted(_ABOUT), contextlib.closing(netlink.Netlink(netlink.NETLINK_NETFILTER)) as link:
+    with _netfilter() as link:
         (answer,) = link.get([request])
     return isinstance(answer, bytes) and NFTA_TABLE_OWNER in frames.attributes(answer, nftelements.BODY_BYTES)
 
@@ -107,4 +186,4 @@ def topology() -> tuple[list[Sender], list[str]]:
             uplinks |= {device: None} if routed and device != "lo" else {}
         elif device.startswith(names.BRIDGE) and not device.startswith(names.HOST):
             senders.append(Sender(device, family, str(ip) if routed else "", routed))
-    return senders or [Sender(ANY_BRIDGE, "ip"), Sender(ANY_BRIDGE, "ip6")], list(uplinks)
+    return senders or [Sender(names.ANY_BRIDGE, "ip"), Sender(names.ANY_BRIDGE, "ip6")], list(uplinks)

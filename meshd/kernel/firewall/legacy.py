@@ -22,9 +22,8 @@ from typing import Any, NamedTuple
 from meshd.kernel import failures
 from meshd.kernel.netlink import frames
 from meshd.plan import names
-from meshd.plan.objects import ForwardChain, ForwardState
 
-TABLE, FORWARD, DOCKER_USER = "filter", "FORWARD", "DOCKER-USER"
+TABLE = "filter"
 GET_INFO, GET_ENTRIES = 64, 65  # IPT_SO_GET_INFO, IPT_SO_GET_ENTRIES; IPv6's are the same
 EAGAIN_TRIES = 5  # attempts to read an iptables table, which fails with EAGAIN if it is being replaced
 NF_INET_LOCAL_IN, NF_INET_FORWARD = 1, 2
@@ -82,19 +81,26 @@ class Rule(NamedTuple):
     by_address: bool  # the rule selects addresses or an ipset, whatever the protocol
 
 
-def read() -> dict[ForwardChain, ForwardState]:
-    """Return the forward chains that drop our bridges' packets.
+class ClosedChain(NamedTuple):
+    """A FORWARD chain that drops our bridges' packets."""
 
-    In each returned ForwardChain, the field ``family`` is "iptables-legacy" or "ip6tables-legacy".
-    """
-    found = {}
+    command: str  # iptables-legacy or ip6tables-legacy
+    number: int  # the number of the rule that drops them; for the policy, one more than the last rule's
+    docker_bridges: list[str]  # the bridges whose unpublished ports rely on that drop
+
+
+def closed_forward() -> list[ClosedChain]:
+    """Return the FORWARD chains that drop our bridges' packets."""
+    found = []
     for family in FAMILIES:
         if (table := _table(family, NF_INET_FORWARD)) is not None:
             rules, start = table
-            if any(_end(rules, start, way) == DROP for way in (0, 1)):
-                docker = any(rule.target == f"ERROR {DOCKER_USER}" for rule in rules.values())
-                chain = DOCKER_USER if docker else FORWARD
-                found[ForwardChain(family.command, TABLE, chain)] = ForwardState(shut=True, accepts=0)
+            endings = [_follow(rules, start, way) for way in (0, 1)]
+            if drops := [at for verdict, at in endings if verdict == DROP]:
+                before = [rule for at, rule in rules.items() if start <= at < min(drops)]
+                docker = {rule.next for rule in rules.values() if rule.target == "ERROR DOCKER"}
+                bridges = [frames.text(rule.out) for rule in before if rule.verdict in docker and rule.out]
+                found.append(ClosedChain(family.command, len(before) + 1, bridges))
     return found
 
 
@@ -107,7 +113,7 @@ def closed_input(bridge: str = "") -> list[str]:
     closed = []
     for family, server in zip(FAMILIES, names.NAME_SERVERS, strict=True):
         table = _table(family, NF_INET_LOCAL_IN)
-        if table is not None and _end(*table, 0, ipaddress.ip_address(server).packed, device) == DROP:
+        if table is not None and _follow(*table, 0, ipaddress.ip_address(server).packed, device)[0] == DROP:
             closed.append(family.command)
     return closed
 
@@ -239,14 +245,17 @@ def _extension(entries: bytes, at: int) -> tuple[str, int]:
     return text, _VERDICT.unpack_from(entries, at + _EXTENSION.size)[0] if not text else 0
 
 
-def _end(rules: dict[int, Rule], at: int, way: int, to: bytes = b"", device: str = names.BRIDGE) -> int:
-    """Evaluate the chain at offset ``at`` for a packet on the bridge ``device``, and return the verdict.
+def _follow(
+    rules: dict[int, Rule], start: int, way: int, to: bytes = b"", device: str = names.BRIDGE
+) -> tuple[int, int]:
+    """Evaluate the chain at offset ``start`` for a packet on the bridge ``device``.
 
-    ``way`` is 0 for a packet from the bridge, and 1 for a packet to it. ``to`` is the packed destination
-    address, if known. Rules that are not certain to match are skipped.
+    Returns the verdict, and the offset of the chain's rule that led to it. ``way`` is 0 for a packet from the
+    bridge, and 1 for a packet to it. ``to`` is the packed destination address, if known. Rules that are not
+    certain to match are skipped.
     """
-    while (rule := rules.get(at)) is not None:
-        at = rule.next
+    while (rule := rules.get(start)) is not None:
+        at, start = start, rule.next
         named, other = (rule.into, rule.out) if way == 0 else (rule.out, rule.into)
         if not rule.certain or other or not device.encode().startswith(named):
             continue
@@ -255,13 +264,13 @@ def _end(rules: dict[int, Rule], at: int, way: int, to: bytes = b"", device: str
         ):
             continue
         if rule.target == "REJECT":
-            return DROP
+            return DROP, at
         if rule.target.startswith("ERROR"):
-            return RETURN  # the end of the table
+            break  # the end of the table
         if rule.target:
             continue
         if rule.verdict < 0:
-            return rule.verdict
-        if rule.verdict != at and (verdict := _end(rules, rule.verdict, way, to, device)) != RETURN:
-            return verdict
-    return RETURN
+            return rule.verdict, at
+        if rule.verdict != start and (verdict := _follow(rules, rule.verdict, way, to, device)[0]) != RETURN:
+            return verdict, at
+    return RETURN, start

@@ -5,17 +5,17 @@ use one thread at a time. meshd/dns/redirect.py redirects the queries to the ser
 """
 
 import functools
-from collections.abc import Callable, Set
+from collections.abc import Set
 from ipaddress import ip_address
 from typing import NamedTuple
 
 from meshd.errors import KernelError
 from meshd.kernel.devices import inside, linkdump
-from meshd.kernel.firewall import foreign, queryaccepts
+from meshd.kernel.firewall import blockers, foreign
+from meshd.kernel.firewall.openings import Openings
 from meshd.kernel.netlink.netlink import Netlink
-from meshd.kernel.netlink.own_events import OwnEvents
 from meshd.kernel.rows import addresses, rules
-from meshd.plan.names import NAME_SERVERS, NAME_TABLE, is_ours
+from meshd.plan.names import BRIDGE, NAME_SERVERS, NAME_TABLE, is_ours
 from meshd.plan.objects import Addr
 from meshd.plan.source_routing import Rule
 
@@ -32,19 +32,12 @@ class OtherPort(NamedTuple):
 
 
 class NameServerAccess:
-    """Keeps the name server reachable from containers.
+    """Keeps the name server reachable from containers."""
 
-    ``generation`` returns the kernel's counter of nftables transactions.
-    """
-
-    def __init__(self, generation: Callable[[], int | None], echoes: OwnEvents, link: Netlink) -> None:
-        self._generation = generation
-        self._echoes = echoes
+    def __init__(self, openings: Openings, link: Netlink) -> None:
+        self._openings = openings
         self._link = link
-        # The conditions when other firewalls were last checked: (whether we were allowed to add accept rules,
-        # the nftables transaction counter). The check is repeated only when either changes.
-        self._checked: tuple[bool, int | None] | None = None
-        self._inputs: queryaccepts.InputChains | None = None  # other firewalls' input chains, as last read
+        self._opened_at: foreign.Firewalls | None = None  # the other firewalls, if they accept the queries
 
     def open(self, *, opens: bool = True, reply_rule: bool = True) -> None:
         """Make the name server reachable, and restore any of its addresses or rules that were removed.
@@ -56,16 +49,23 @@ class NameServerAccess:
 
         Raises KernelError, also if another firewall would drop the queries.
         """
-        if self._checked != (opens, self._generation()):
-            try:
-                self._inputs = queryaccepts.allow(self._echoes, write=opens)
-            except KernelError:
-                self.clear()
-                raise
+        try:
+            self._open_firewalls(opens=opens)
+        except KernelError:
+            self.clear()
+            raise
+        if self._opened_at is not (firewalls := self._openings.firewalls()):
             self._link.transact(addresses.put(_ADDRESSES, LOOPBACK))
-            self._checked = (opens, self._generation())
+            self._opened_at = firewalls
         if reply_rule:  # add the rule on every call, because systemd-networkd deletes other programs' rules
             self._link.transact(_rules(rules.RTM_NEWRULE))
+
+    def _open_firewalls(self, *, opens: bool) -> None:
+        self._openings.ensure("input", wanted=opens)
+        if errors := [*self._openings.blocked["input"].values()]:
+            commands = dict.fromkeys(error.remedy for error in errors if error.remedy)
+            hint = "" if commands else f"let that program accept input from {BRIDGE}*"
+            raise KernelError(errors[-1].problem, hint, remedy=" && ".join(commands))
 
     def other_ports(self, veths: Set[str]) -> dict[OtherPort, list[str]]:
         """Find out which of our containers are also attached to other programs' bridges.
@@ -75,7 +75,7 @@ class NameServerAccess:
         firewall would drop the DNS queries that we redirect from that bridge. The result is empty until
         ``open`` has made the name server reachable. Raises KernelError.
         """
-        if self._inputs is None:
+        if self._opened_at is None:
             return {}
         request = linkdump.dump_request("veth")
         devices = [each for each in linkdump.read(self._link, request) if each.nsid >= 0]
@@ -84,10 +84,10 @@ class NameServerAccess:
             if each.name in veths:
                 ours.setdefault(each.nsid, []).append(each.name)
         ports = [e for e in devices if e.nsid in ours and e.port is not None and not is_ours(e.name)]
-        bridges = self._accepted({each.master for each in ports}, self._inputs) if ports else set()
+        bridges = self._accepted({each.master for each in ports}, self._opened_at) if ports else set()
         return {OtherPort(e.name, e.ifindex): ours[e.nsid] for e in ports if e.master in bridges}
 
-    def _accepted(self, bridges: Set[int], inputs: queryaccepts.InputChains) -> set[int]:
+    def _accepted(self, bridges: Set[int], firewalls: foreign.Firewalls) -> set[int]:
         """Return the ``bridges`` that have an address and from which all firewalls accept DNS queries."""
         held = [each for each in addresses.read(self._link) if each.scope == addresses.SCOPE_GLOBAL]
         found = set()
@@ -98,13 +98,13 @@ class NameServerAccess:
                 senders = [
                     foreign.Sender(bridge.name, "ip" if ip.version == 4 else "ip6", str(ip)) for ip in ips
                 ]
-                if queryaccepts.accepted(inputs, senders):
+                if blockers.pass_queries(firewalls, senders):
                     found.add(index)
         return found
 
     def clear(self) -> None:
         """Remove the server's addresses and routing rules."""
-        self._checked = self._inputs = None
+        self._opened_at = None
         self._link.transact([*addresses.delete(_ADDRESSES, LOOPBACK), *_rules(rules.RTM_DELRULE)])
 
 

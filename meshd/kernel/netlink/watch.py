@@ -6,7 +6,7 @@ The stream omits:
   a port of one of our bridges,
 * routes without our protocol number,
 * neighbours that the kernel learns, and the FDB entry for a device's own MAC,
-* changes to other programs' firewall tables, except to their forward chains,
+* changes to other programs' NAT tables and sets,
 * changes to device properties that meshd does not manage.
 """
 
@@ -25,7 +25,7 @@ import trio
 from meshd.errors import KernelError
 from meshd.kernel import failures
 from meshd.kernel.devices import linkdump
-from meshd.kernel.firewall import forwardaccepts, nftelements, nftsocket
+from meshd.kernel.firewall import nftelements, nftsocket
 from meshd.kernel.netlink import eventfilter, frames, netlink
 from meshd.kernel.netlink.own_events import OwnEvents
 from meshd.kernel.rows import addresses, hostroutes, rows, rules
@@ -39,7 +39,7 @@ NETLINK_RCVBUF_BYTES = 64 * 1024 * 1024  # the event socket's receive buffer; ho
 EVENT_GATHER_S = 0.005
 EVENTS_PER_READ = 256  # events read before yielding to the event loop; each takes 6 us
 
-What = Literal["link", "fdb", "neighbour", "address", "route", "firewall"]
+What = Literal["link", "fdb", "neighbour", "address", "route", "firewall", "other firewall"]
 
 RTNLGRP_LINK, RTNLGRP_NEIGH, RTNLGRP_IPV4_IFADDR, RTNLGRP_IPV6_IFADDR = 1, 3, 5, 9
 RTNLGRP_IPV4_ROUTE, RTNLGRP_IPV6_ROUTE, RTNLGRP_IPV6_RULE = 7, 11, 19
@@ -51,8 +51,7 @@ _GROUPS = (
 # The number of the attribute that names the table, which is the same in all nftables events:
 # NFTA_{TABLE_NAME,CHAIN_TABLE,RULE_TABLE,SET_TABLE,SET_ELEM_LIST_TABLE,OBJ_TABLE}.
 _TABLE_NAME = 1
-_CHAIN_CHANGES = (3, 5)  # NFT_MSG_NEWCHAIN, NFT_MSG_DELCHAIN
-_CHAIN_NAME, _CHAIN_HOOK = 3, 4
+_RULE_CHANGES = (3, 5, 6, 8)  # NFT_MSG_NEWCHAIN, NFT_MSG_DELCHAIN, NFT_MSG_NEWRULE, NFT_MSG_DELRULE
 _RECEIVE_BYTES = 1 << 16
 
 
@@ -308,17 +307,13 @@ class Watch:
         if kind >> 8 != nftelements.SUBSYSTEM or kind & 0xFF == nftsocket.NFT_MSG_NEWGEN:
             return None
         said = frames.attributes(chunk, start + frames.HEADER_BYTES + 4, end)
+        table = frames.text(said.get(_TABLE_NAME))
         # The nftables table of a feature has our main table's name, followed by "_" and a suffix.
-        ours = frames.text(said.get(_TABLE_NAME)).partition("_")[0] == self._table
-        if not ours and not self._is_forward_chain(kind & 0xFF, said, chunk[start:end]):
-            return None
-        return KernelEvent("firewall", mine=self._is_from_us(chunk, start))
-
-    def _is_forward_chain(self, kind: int, said: dict[int, bytes], message: bytes) -> bool:
-        """Return whether a change in another firewall may affect a forward chain or our accept rules."""
-        if kind in _CHAIN_CHANGES:
-            return _CHAIN_HOOK in said or frames.text(said.get(_CHAIN_NAME)) == forwardaccepts.DOCKER_USER
-        return forwardaccepts.PURPOSE.encode() in message
+        if table.partition("_")[0] == self._table:
+            return KernelEvent("firewall", mine=self._is_from_us(chunk, start))
+        if kind & 0xFF in _RULE_CHANGES and table != "nat" and not names.is_our_table(table):
+            return KernelEvent("other firewall", mine=self._is_from_us(chunk, start))
+        return None
 
     def _name(self, index: int) -> str:
         seen = self._devices.get(index)

@@ -129,9 +129,6 @@ def _firewall(desired: Kernel, actual: Kernel) -> Iterator[Op]:
         for element, data in desired.elements.items():
             if actual.elements.get(element) != data:
                 yield ops.PutElement(element, data)
-    for chain, state in desired.forward_chains.items():
-        if actual.forward_chains.get(chain) != state:
-            yield ops.PutForwardAccepts(chain) if state.accepts else ops.DelForwardAccepts(chain)
 
 
 def _links(desired: Kernel, actual: Kernel, loss: _Loss) -> Iterator[Op]:

@@ -18,8 +18,6 @@ WHY_NO_VETH = (
 )
 WHY_STALE = "no record explains it"
 WHY_LOST = "an operator's bridge whose record was lost"
-WHY_SHUT = "that chain drops traffic forwarded for meshd's networks"
-WHY_ACCEPTS_NOT_NEEDED = "that chain drops nothing without these rules, or open_forward is off"
 
 _ABSENT = object()
 
@@ -63,11 +61,6 @@ def _missing(desired: Kernel, actual: Kernel) -> Iterator[tuple[Named, str]]:
         yield kinds.FIREWALL, "differs from what it should say" if actual.firewall else WHY_ABSENT
     else:
         yield from _otherwise(kinds.ELEMENT, desired, actual)
-    for chain, state in desired.forward_chains.items():
-        if state.accepts and actual.forward_chains.get(chain) != state:
-            by_hand = kinds.opened_by_hand(chain)
-            why = f"{kinds.WHY_LEGACY}; run: {by_hand}" if by_hand else WHY_SHUT
-            yield kinds.FORWARD_CHAIN.named(chain), why
 
 
 def _otherwise(kind: Kind, desired: Kernel, actual: Kernel) -> Iterator[tuple[Named, str]]:
@@ -94,5 +87,3 @@ def _stale(desired: Kernel, actual: Kernel) -> Iterator[tuple[Named, str]]:
     elif actual.firewall == desired.firewall:
         for element in actual.elements:
             yield kinds.ELEMENT.named(element), WHY_STALE
-    for chain in kernels.needless_accepts(actual, desired):
-        yield kinds.FORWARD_CHAIN.named(chain), WHY_ACCEPTS_NOT_NEEDED

@@ -7,7 +7,7 @@ meshd never backs off from repairing its own nftables tables; it only reports th
 tables, containers are unfiltered and have no external access.
 """
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 
 import msgspec
 
@@ -43,10 +43,16 @@ class Fights:
 
     def note(self, repairs: Sequence[Op], found: Kernel, now: float) -> None:
         """Count repairs that are about to be applied. ``found`` is the kernel's state before them."""
-        self._forget(now)
         # An object counts once, even if its repair takes several ops.
         objects = dict.fromkeys(op.named for op in _in_themselves(repairs, found))
-        guards = {op.named for op in repairs if isinstance(op, _GUARDS)}
+        self._count(objects, {op.named for op in repairs if isinstance(op, _GUARDS)}, now)
+
+    def note_rules(self, objects: Collection[Named], now: float) -> None:
+        """Count repairs of firewall rules that are not made by ops. meshd never backs off from those."""
+        self._count(objects, objects, now)
+
+    def _count(self, objects: Collection[Named], guards: Collection[Named], now: float) -> None:
+        self._forget(now)
         for named in [*objects][:FIGHT_OBJECTS_MAX]:
             times = (*self._times.get(named, ()), now)[-FIGHT_REPAIRS_PER_MIN:]
             self._times[named] = times

@@ -90,7 +90,6 @@ class KernelCache:
         self._note_omitted(known)
         self._hosts = dict(view.hosts)
         whole = desired.merged(view, self._want)
-        whole.forward_chains = desired.forward_chains(view, whole.firewall, found.forward_chains)
         self._text, self._members = whole.firewall, desired.member_elements(view) if whole.firewall else {}
         before, self.have, self.failed = self.have, found, {}
         self._note_vanished(view, whole, now)
@@ -106,9 +105,8 @@ class KernelCache:
         repairs: list[ops.Op] = []
         # At start-up the cache is empty, so nothing can be recognised as another program's change.
         if todo and before != Kernel():
-            whole.forward_chains = desired.forward_chains(view, whole.firewall, before.forward_chains)
             owed = set(diff(whole, before, deletions=True))
-            repairs = [op for op in todo if op not in owed and not _adapts(op, before)]
+            repairs = [op for op in todo if op not in owed]
         self.fights.note(repairs, found, now)
         kernels.let_go(before)
         if not any(op.kind is kinds.FDB or op.kind is kinds.NEIGH for op in itertools.chain(todo, held)):
@@ -230,8 +228,6 @@ class KernelCache:
         """
         self._text = wanted.firewall = desired.firewall_text(view, self._want)
         actual.firewall = self.have.firewall
-        wanted.forward_chains = desired.forward_chains(view, wanted.firewall, self.have.forward_chains)
-        actual.forward_chains = dict(self.have.forward_chains)
         before, self._members = self._members, desired.member_elements(view) if wanted.firewall else {}
         if wanted.firewall != actual.firewall:
             wanted.elements = dict(self._members)
@@ -348,7 +344,6 @@ class KernelCache:
             for op, error in self.failed.items()
         }
         wanted = desired.merged(view, parts)
-        wanted.forward_chains = desired.forward_chains(view, wanted.firewall, dump.ours.forward_chains)
         result = findings(wanted, dump, refused, names.table(view.vxlan_port))
         lost = orphans(view.attachments, view.attachments, dump.devices)
         why = {kinds.LINK.named(view.attachments[id_].host_if): told for id_, told in lost.items()}
@@ -553,14 +548,6 @@ def _leave(part: Part, found: Kernel, mark: str) -> None:
     part.kernel.elements |= guards
 
 
-def _adapts(op: ops.Op, before: Kernel) -> bool:
-    """Return whether an op adds or removes accept rules because another firewall changed its policy."""
-    return isinstance(op, ops.DelForwardAccepts) or (
-        isinstance(op, ops.PutForwardAccepts)
-        and not (op.key in before.forward_chains and before.forward_chains[op.key].accepts)
-    )
-
-
 def _flapping(wait: float) -> KernelError:
     return KernelError(f"{kinds.FOUGHT_OVER}; retrying in {wait:.0f} s")
 
@@ -587,7 +574,7 @@ def _locally_gone(before: Kernel, after: Kernel) -> Kernel:
     routes and nftables set elements of local endpoints.
     """
     if not after.links:
-        return msgspec.structs.replace(before, forward_chains={}, firewall="")
+        return msgspec.structs.replace(before, firewall="")
     gone = kernels.beyond(msgspec.structs.replace(before, fdb={}, neigh={}), after)
     return Kernel(
         routes=gone.routes,

@@ -11,7 +11,7 @@ from meshd.plan import names
 from meshd.plan.changes import kinds, ops
 from meshd.plan.changes.stale_flows import PORT_ADDRESSES
 from meshd.plan.elements import device, key_fields, value_fields
-from meshd.plan.objects import ForwardChain, ForwardState, Kernel
+from meshd.plan.objects import Kernel
 
 _TABLES = tuple(field for field in Kernel.__struct_fields__ if field != "firewall")
 _tables = attrgetter(*_TABLES)
@@ -47,27 +47,15 @@ def subtract(from_: Kernel, keys: Kernel) -> None:
 def beyond(kernel: Kernel, wanted: Kernel) -> Kernel:
     """Return the objects of ``kernel`` that are not in ``wanted``."""
     tables = zip(_tables(kernel), _tables(wanted), strict=True)
-    more = _kernel(
+    return _kernel(
         ({key: value for key, value in table.items() if key not in keys} for table, keys in tables),
         "" if wanted.firewall else kernel.firewall,
     )
-    more.forward_chains = needless_accepts(kernel, wanted)
-    return more
-
-
-def needless_accepts(kernel: Kernel, wanted: Kernel) -> dict[ForwardChain, ForwardState]:
-    """Return other programs' nftables chains that have meshd's accept rules, but no longer need them."""
-    return {
-        chain: state
-        for chain, state in kernel.forward_chains.items()
-        if state.accepts and chain in wanted.forward_chains and not wanted.forward_chains[chain].accepts
-    }
 
 
 def size(kernel: Kernel) -> int:
-    """Count the kernel objects. Another firewall's chain counts only if it has meshd's accept rules."""
-    without = sum(not state.accepts for state in kernel.forward_chains.values())
-    return sum(map(len, _tables(kernel))) - without + bool(kernel.firewall)
+    """Count the kernel objects."""
+    return sum(map(len, _tables(kernel))) + bool(kernel.firewall)
 
 
 def of_network(kernel: Kernel, mark: str, network_id: NetworkId) -> Kernel:
@@ -93,9 +81,6 @@ def carry_out(kernel: Kernel, op: ops.Op) -> None:
             drop_devices(kernel, {op.key})
         case ops.SetFirewall():
             kernel.firewall, kernel.elements = op.text, dict(op.elements)
-        case ops.DelForwardAccepts():
-            shut = op.key in kernel.forward_chains and kernel.forward_chains[op.key].shut
-            kernel.forward_chains[op.key] = ForwardState(shut=shut, accepts=0)
         case ops.PutRows():
             join(kernel, Kernel(fdb=op.fdb, neigh=op.neigh))
         case ops.Put():

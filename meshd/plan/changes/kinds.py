@@ -10,8 +10,8 @@ from typing import Any, NamedTuple
 
 from meshd.model import text_ip, text_mac
 from meshd.plan import elements
-from meshd.plan.names import BRIDGE, MARK
-from meshd.plan.objects import FdbKey, FdbTarget, ForwardChain, Kernel, Route
+from meshd.plan.names import MARK
+from meshd.plan.objects import FdbKey, FdbTarget, Kernel, Route
 
 Named = tuple[str, str]
 """A kernel object's display name, such as ("link", "dev mv01234567"). Ops on the object share this name."""
@@ -82,26 +82,11 @@ NEIGH = Kind(
 )
 TABLES = Kind("firewall", NFT, lambda _: "tables inet meshd and bridge meshd", _nowhere)
 ELEMENT = Kind("elements", NFT, _element, elements.device, elements.text)
-FORWARD_CHAIN = Kind("forward_chains", NFT, lambda key: f"accepts for our bridges in chain {key}", _nowhere)
 
 ON_DEVICES = (ADDR, ROUTE, FDB, NEIGH)
 """The kinds that the kernel deletes along with their device."""
 
 FIREWALL = TABLES.named("")
-WHY_LEGACY = (
-    "that chain drops traffic forwarded for meshd's networks, and meshd does not modify tables of that type"
-)
-
-
-def opened_by_hand(value: ForwardChain) -> str:
-    """Return the commands that make an iptables-legacy chain accept containers' packets.
-
-    The operator has to run them, because meshd does not write such chains. Returns "" for other chains.
-    """
-    if not value.family.endswith("-legacy"):
-        return ""
-    rules = (f"{value.family} -I {value.chain} {way} {BRIDGE}+ -j ACCEPT" for way in ("-i", "-o"))
-    return "; ".join(rules)
 
 
 def in_table(named: Named, table: str) -> Named:

@@ -14,12 +14,9 @@ from meshd.plan.changes import kinds
 from meshd.plan.changes.kinds import Kind, Named
 from meshd.plan.elements import Element
 from meshd.plan.objects import (
-    FORWARD_ACCEPTS,
     Addr,
     FdbKey,
     FdbTarget,
-    ForwardChain,
-    ForwardState,
     Link,
     NeighKey,
     Route,
@@ -228,22 +225,3 @@ class DelElement(Delete, frozen=True, gc=False):
 
     kind = kinds.ELEMENT
     key: Element
-
-
-class PutForwardAccepts(Put, frozen=True, gc=False):
-    """Insert meshd's accept rules at the head of another program's chain, replacing any existing copies."""
-
-    kind = kinds.FORWARD_CHAIN
-    key: ForwardChain
-
-    @property
-    def value(self) -> ForwardState:
-        """Return the chain's state after the op: it drops by default (``shut``) and has the accept rules."""
-        return ForwardState(shut=True, accepts=FORWARD_ACCEPTS)
-
-
-class DelForwardAccepts(Delete, frozen=True, gc=False):
-    """Remove meshd's accept rules from another program's chain."""
-
-    kind = kinds.FORWARD_CHAIN
-    key: ForwardChain

@@ -1,6 +1,6 @@
 """Warns if a network needs IP forwarding but it is off, or if turning it on breaks IPv6's default route.
 
-The daemon cannot fix either problem: it sees /proc/sys read-only, and netlink cannot set accept_ra.
+The daemon turns forwarding on once (transit.py), so these problems arise from later changes to the host.
 
 A forwarding host ignores router advertisements unless accept_ra is 2. Turning forwarding on also deletes the
 default routes learnt from them (net/ipv6/addrconf.c; Documentation/networking/ip-sysctl.rst).
@@ -52,7 +52,11 @@ def advice(seen: Forwarding, v4_networks: Iterable[str], v6_networks: Iterable[s
         if not on and (names := sorted(networks)):
             # The suggested command sets accept_ra=2 first. Otherwise enabling forwarding would delete the
             # IPv6 default route.
-            first = [_always(device) for device in seen.devices if family == "IPv6" and _learns(device)]
+            first = [
+                _always(device)
+                for device in seen.devices
+                if family == "IPv6" and needs_advertisements(device)
+            ]
             more = f" and {len(names) - 1} more networks" if len(names) > 1 else ""
             summary = (
                 f"{family} is not forwarded on this host: endpoints of network {names[0]}{more} cannot "
@@ -66,12 +70,12 @@ def advice(seen: Forwarding, v4_networks: Iterable[str], v6_networks: Iterable[s
             remedy=shell.command("sysctl", "-w", _always(device)),
         )
         for device in seen.devices
-        if device.forwarding and _learns(device)
+        if device.forwarding and needs_advertisements(device)
     ]
     return alarms
 
 
-def _learns(device: Device) -> bool:
+def needs_advertisements(device: Device) -> bool:
     """Return whether an interface needs router advertisements, but would ignore them with forwarding on."""
     return device.accept_ra == ACCEPT_UNLESS_FORWARDING and (device.ra_route or device.autoconf)
 

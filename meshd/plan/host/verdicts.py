@@ -2,6 +2,8 @@
 
 Jumps, gotos and verdict maps are followed. A rule with a condition that cannot be decided (a named set, a
 rate limit, an iptables extension, a field that the given packet does not specify) is taken not to match.
+The exception is a rule that returns for packets within a rate limit or for local addresses, as in ufw's chain
+``ufw-not-local``, which drops the rest.
 """
 
 import functools
@@ -10,13 +12,17 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 Rule = Mapping[str, Any]
+Part = Mapping[str, Any]  # one match or statement of a rule
 Packet = Mapping[str, str | int]
 """The known fields of a packet, named as in nft: "meta iifname", "ip saddr", "ct state", "udp dport"."""
 
 MAX_JUMPS = 16  # the kernel's NFT_JUMP_STACK_SIZE
 _VERDICTS = {"accept", "drop", "reject", "return", "jump", "goto"}
 _NEUTRAL = {"counter", "log"}
-_NEUTRAL_EXTENSIONS = {"comment", "LOG", "NFLOG"}
+_LOG_EXTENSIONS = {"LOG", "NFLOG"}
+_USUALLY_TRUE = {"limit", "hashlimit", "addrtype"}  # iptables matches that an ordinary packet satisfies
+INTERFACES = ("meta iifname", "meta oifname")
+PROTOCOLS = ("meta l4proto", "ip protocol", "ip6 nexthdr")
 
 
 class Verdict(NamedTuple):
@@ -33,15 +39,44 @@ def judge(rules_of: Callable[[str], Sequence[Rule]], chain: Mapping[str, Any], p
 
 def denies_by_default(chain: Mapping[str, Any], rules: Sequence[Rule]) -> bool:
     """Return whether a base chain has the policy drop, or a last rule that drops or rejects every packet."""
-    last = _significant(rules[-1]) if rules else []
-    return chain.get("policy") == "drop" or (len(last) == 1 and bool({"drop", "reject"} & last[0].keys()))
+    last = significant(rules[-1]) if rules else []
+    return chain.get("policy") == "drop" or (len(last) == 1 and is_refusal(last[0]))
 
 
 def tests_source(rule: Rule) -> bool:
     """Return whether an nftables rule has a condition on the source address."""
-    return any(
-        _field(part["match"]["left"]).endswith(" saddr") for part in _significant(rule) if "match" in part
-    )
+    return any(tested(part).endswith(" saddr") for part in significant(rule))
+
+
+def tested(part: Part) -> str:
+    """Name the packet field that a part of a rule compares, or return "" if it is no simple match."""
+    return _field(part["match"]["left"]) if "match" in part else ""
+
+
+def is_refusal(part: Part) -> bool:
+    """Return whether one of a rule's ``significant`` parts drops or rejects the packet."""
+    return "drop" in part or "reject" in part
+
+
+def logs(rule: Rule) -> bool:
+    """Return whether a rule logs packets."""
+    return any("log" in part or extension(part, "target") in _LOG_EXTENSIONS for part in rule.get("expr", ()))
+
+
+def extension(part: Part, kind: str) -> str:
+    """Return the name of the iptables "match" or "target" that a part of a rule is, or ""."""
+    used = part.get("xt")
+    return str(used["name"]) if isinstance(used, dict) and used.get("type") == kind else ""
+
+
+def significant(rule: Rule) -> list[Part]:
+    """Return a rule's parts without counters, logging and comments. iptables' REJECT becomes nft's reject."""
+    parts: list[Part] = []
+    for part in rule.get("expr", ()):
+        target = extension(part, "target")
+        if not (_NEUTRAL & part.keys() or target in _LOG_EXTENSIONS or extension(part, "match") == "comment"):
+            parts.append({"reject": None} if target == "REJECT" else part)
+    return parts
 
 
 def _walk(
@@ -64,19 +99,12 @@ def _walk(
     return None
 
 
-def _significant(rule: Rule) -> list[Mapping[str, Any]]:
-    """Return a rule's parts without counters, logging and comments. iptables' REJECT becomes nft's reject."""
-    parts: list[Mapping[str, Any]] = []
-    for part in rule.get("expr", ()):
-        extension = part["xt"].get("name") if isinstance(part.get("xt"), dict) else None
-        if not _NEUTRAL & part.keys() and extension not in _NEUTRAL_EXTENSIONS:
-            parts.append({"reject": None} if extension == "REJECT" else part)
-    return parts
-
-
 def _action(rule: Rule, packet: Packet) -> Mapping[str, Any] | None:
     """Return the verdict statement that a rule certainly applies to the packet, if any."""
-    for part in _significant(rule):
+    parts = significant(rule)
+    for part in parts:
+        if "return" in parts[-1] and ("limit" in part or extension(part, "match") in _USUALLY_TRUE):
+            continue
         if _VERDICTS & part.keys():
             return part
         if "vmap" in part:

@@ -9,7 +9,6 @@ import pytest
 
 from meshd.kernel.firewall import legacy
 from meshd.plan.host import remedies
-from meshd.plan.objects import ForwardChain, ForwardState
 from tests.kernel.scripted import raising
 
 V4, V6 = "iptables-legacy", "ip6tables-legacy"
@@ -42,11 +41,25 @@ SHUT = {
 
 @pytest.mark.parametrize(("command", "ip"), [(V4, "192.0.2.1"), (V6, "2001:db8::1")])
 def test_only_rules_that_take_all_packets_of_our_bridges_decide(netns, command, ip):
-    found = {ForwardChain(command, "filter", "FORWARD"): ForwardState(shut=True, accepts=0)}
     for rules, shut in SHUT.items():
         load(netns, command, rules.format(ip=ip))
-        assert netns.call(legacy.read) == (found if shut else {}), rules
+        assert [each.command for each in netns.call(legacy.closed_forward)] == [command] * shut, rules
         assert netns.call(legacy.closed_input) == []
+
+
+@pytest.mark.parametrize("command", [V4, V6])
+@pytest.mark.parametrize("default", ["", "-A FORWARD -j DROP"])
+def test_the_printed_commands_put_the_accepts_behind_all_explicit_rules(netns, command, default):
+    explicit = ["-A FORWARD -j site", "-A FORWARD -o br-1 -j DOCKER", "-A FORWARD -p tcp -j DROP"]
+    load(netns, command, "; ".join([":FORWARD DROP", ":DOCKER -", *explicit, default]))
+    (closed,) = netns.call(legacy.closed_forward)
+    netns.run("sh", "-ec", remedies.iptables_accept_forwarded(*closed))
+    added = [
+        f"-A FORWARD {rule}" for rule in ("-i mo+ -o br-1 -j DROP", "-i mo+ -j ACCEPT", "-o mo+ -j ACCEPT")
+    ]
+    listed = netns.run(command, "-S", "FORWARD").stdout.splitlines()
+    assert listed[1:] == [*explicit, *added, *filter(None, [default])]
+    assert netns.call(legacy.closed_forward) == []
 
 
 @pytest.mark.parametrize("command", [V4, V6])
@@ -73,7 +86,7 @@ def test_without_the_list_of_tables_one_is_read_only_where_that_loads_no_module(
             return SimpleNamespace(read_text=raising(error), exists=lambda: name in files)
 
         monkeypatch.setattr(legacy, "Path", path)
-        return [chain.family for chain in netns.call(legacy.read)]
+        return [chain.command for chain in netns.call(legacy.closed_forward)]
 
     for command in (V4, V6):
         load(netns, command, ":FORWARD DROP")
@@ -85,7 +98,7 @@ def test_without_the_list_of_tables_one_is_read_only_where_that_loads_no_module(
 
 def test_a_table_that_is_replaced_while_it_is_read_is_read_again_a_few_times(netns, monkeypatch):
     load(netns, V4, ":FORWARD DROP")
-    assert netns.call(legacy.read)
+    assert netns.call(legacy.closed_forward)
     libc, errors = ctypes.CDLL(None, use_errno=True), []
 
     def getsockopt(fd, level, option, *rest):
@@ -97,7 +110,7 @@ def test_a_table_that_is_replaced_while_it_is_read_is_read_again_a_few_times(net
     monkeypatch.setattr(ctypes, "CDLL", lambda *_, **__: SimpleNamespace(getsockopt=getsockopt))
     for failures, chains in (([errno.EAGAIN] * 4, 1), ([errno.EAGAIN] * 5, 0), ([errno.EPERM], 0)):
         errors[:] = failures
-        assert len(netns.call(legacy.read)) == chains
+        assert len(netns.call(legacy.closed_forward)) == chains
 
 
 def test_an_entry_without_a_length_ends_the_table():

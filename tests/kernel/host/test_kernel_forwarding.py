@@ -160,6 +160,13 @@ def test_the_command_told_turns_forwarding_on_and_keeps_the_route(learner):
     assert learner.advice() == []
 
 
+def test_the_daemon_turns_forwarding_on_and_keeps_the_route(learner):
+    with learner.netns.call(Namespace) as namespace:
+        learner.netns.call(namespace.transit.enable, 6)
+    assert learner.has_route()
+    assert learner.advice() == []
+
+
 APPLY = 'mount --bind "$1" /etc/sysctl.d && exec "$2" /etc/sysctl.d/89-meshd-accept-ra.conf /etc/sysctl.d/90-meshd.conf'
 
 
@@ -171,7 +178,7 @@ def test_the_installer_keeps_the_route_as_well(learner, tmp_path):
     shutil.copy(ROOT / "systemd" / "90-meshd.conf", tmp_path)
     apply = str(ROOT / "systemd" / "apply-sysctl")
     learner.netns.run("unshare", "--mount", "sh", "-c", APPLY, "sh", str(tmp_path), apply)
-    assert learner.read().v6
+    learner.set("all/forwarding", 1)
     assert learner.has_route()
     assert learner.netns.run(*script).stdout == line, "running it again forgets nothing"
 

@@ -35,13 +35,13 @@ def apply(tmp_path, netns):
     return apply
 
 
-def test_forwarding_is_turned_on_and_low_limits_are_raised(apply):
+def test_forwarding_is_left_off_and_low_limits_are_raised(apply):
     now = {
         "net.ipv4.ip_forward": 0,
         "net.ipv6.conf.all.forwarding": 0,
         "net.ipv4.neigh.default.gc_thresh3": 1024,
     }
-    assert [*apply(now).values()] == [1, 1, 32768]
+    assert [*apply(now).values()] == [0, 0, 32768]
 
 
 def test_a_limit_that_is_higher_already_is_not_lowered(apply):

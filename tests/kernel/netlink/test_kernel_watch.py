@@ -150,9 +150,8 @@ OTHERS = {
     "nft add element inet meshd m_members4 {{ 192.0.2.7 }}": [("firewall", "", False)],
     "nft delete table bridge meshd": [("firewall", "", False)],
     "nft add chain ip other forward {{ type filter hook forward priority 0; policy drop; }}": [
-        ("firewall", "", False)
+        ("other firewall", "", False)
     ],
-    "nft add chain ip other DOCKER-USER": [("firewall", "", False)],
     "ip link set {vxlan} mtu 1300": [("link", VXLAN, False)],
     "ip link set {vxlan} down": [("link", VXLAN, False)],
     "ip link set {vxlan} nomaster": [("link", VXLAN, False)],
@@ -191,7 +190,7 @@ NOISE = [
     "ip neigh add 10.5.5.5 lladdr 02:00:00:00:00:77 dev x1 nud permanent",
     "bridge fdb add 02:00:00:00:00:78 dev x0 master static",
     "nft add table inet other",
-    "nft add chain inet other input",
+    "nft add chain inet nat input",
     "ip route add 203.0.113.5/32 dev {bridge}",
     "ip route del 203.0.113.4/32",
     "ip route add 2001:db8:5::/64 dev {bridge}",
@@ -210,8 +209,8 @@ def test_what_does_not_concern_us_is_not_told(host, line):
         "link set x0 master br9",
         f"route add 203.0.113.4/32 dev {BRIDGE}",
     )
-    if "other input" in line:
-        host.run("nft", "add", "table", "inet", "other")
+    if "nat input" in line:
+        host.run("nft", "add", "table", "inet", "nat")
     found = observe(host, lambda: host.run(*line.format(bridge=BRIDGE, peer=PEER).split()))
     assert [event for event in found if names.is_ours(event.name) or event.what == "firewall"] == []
     assert {event.what for event in found} <= {"link"}

@@ -254,21 +254,19 @@ def test_a_device_is_ours_while_it_has_a_name_like_ours(watch):
         assert bool(told(watch, neighbour(index=20))) == ours
 
 
-def test_of_the_firewall_our_tables_and_others_forward_chains_are_told(watch):
-    for said, mine in (
-        (firewall(6, b"meshd-7"), [False]),
-        (firewall(6, b"meshd-7", by=US), [True]),
+def test_changes_to_our_tables_and_to_other_firewalls_rules_are_told_apart(watch):
+    for said, expected in (
+        (firewall(6, b"meshd-7"), [KernelEvent("firewall")]),
+        (firewall(6, b"meshd-7", by=US), [KernelEvent("firewall", mine=True)]),
         (firewall(6, b"meshd", {4: b"expressions"}), []),
         (firewall(6, b"meshd-7", subsystem=9), []),
         (firewall(15, b"meshd-7"), []),
-        (firewall(3, b"filter", {4: b"hook"}), [False]),
-        (firewall(5, b"filter", {3: b"DOCKER-USER\0"}), [False]),
-        (firewall(3, b"filter", {3: b"other\0"}), []),
-        (firewall(8, b"filter", {7: b"open_forward"}) + firewall(8, b"filter"), [False]),
+        (firewall(3, b"filter", {4: b"hook"}), [KernelEvent("other firewall")]),
+        (firewall(8, b"filter"), [KernelEvent("other firewall")]),
+        (firewall(6, b"filter", by=US), [KernelEvent("other firewall", mine=True)]),
+        (firewall(6, b"nat") + firewall(12, b"filter"), []),
     ):
-        assert told(watch, said, protocol=NETFILTER, group=7) == [
-            KernelEvent("firewall", mine=each) for each in mine
-        ]
+        assert told(watch, said, protocol=NETFILTER, group=7) == expected
 
 
 def test_the_daemons_watch_tells_only_what_others_did(echoes):

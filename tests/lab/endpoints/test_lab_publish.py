@@ -422,7 +422,7 @@ table inet firewalld {
 }
 """
 OTHERS = {
-    "docker": (DOCKER, "ip filter DOCKER-USER"),
+    "docker": (DOCKER, "ip filter FORWARD"),
     "ufw": (UFW, "ip filter FORWARD"),
     "firewalld": (FIREWALLD, "inet firewalld filter_FORWARD"),
 }

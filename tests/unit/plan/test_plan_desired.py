@@ -12,7 +12,6 @@ from meshd.plan.desired import (
     View,
     desired,
     desired_parts,
-    forward_chains,
     member_elements,
     network_mtu,
     outward,
@@ -23,8 +22,6 @@ from meshd.plan.objects import (
     Addr,
     FdbKey,
     FdbTarget,
-    ForwardChain,
-    ForwardState,
     Kernel,
     Link,
     NeighKey,
@@ -399,16 +396,6 @@ def test_an_operators_bridge_is_one_device_whose_mtu_follows_its_ports():
     view = replace(World().view(), bridges={LAN: Bridge("br0", b"\2abcde")})
     link = Link("br0", "bridge", f"meshd:c1c2c3c4:{'33' * 16}:lan", 0, mac=b"\2abcde")
     assert desired_parts(view)[LAN].kernel == Kernel(links={"br0": link})
-
-
-@pytest.mark.parametrize(
-    ("tables", "allowed", "shut", "accepts"),
-    [("ours", True, True, 2), ("", True, True, 0), ("ours", False, True, 0), ("ours", True, False, 0)],
-)
-def test_accepts_go_only_into_chains_that_would_drop_our_packets(tables, allowed, shut, accepts):
-    view = replace(World().view(), open_forward=allowed)
-    found = {ForwardChain(family, "filter", "FORWARD"): ForwardState(shut, 1) for family in ("ip", "ip6")}
-    assert forward_chains(view, tables, found) == dict.fromkeys(found, ForwardState(shut, accepts))
 
 
 @pytest.mark.parametrize(

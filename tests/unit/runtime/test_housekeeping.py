@@ -15,9 +15,6 @@ from meshd.hosts.own_record import OwnRecord
 from meshd.model import Item, Kind, Rank, Version
 from meshd.networks import networks
 from meshd.node.core import ALONE_S
-from meshd.plan.changes import kinds
-from meshd.plan.changes.ops import PutForwardAccepts, PutLink
-from meshd.plan.objects import ForwardChain, Link
 from meshd.runtime.hooks import Job
 from meshd.state.networks.request import NetworkRequest
 from tests.support.cluster import BOOT
@@ -92,20 +89,10 @@ async def test_a_device_that_nobody_takes_into_the_container_is_given_time_whoev
 
 
 def test_a_forward_chain_that_takes_no_accepts_is_named_with_what_opens_it():
-    chain, second = (
-        ForwardChain(f"{command}-legacy", "filter", "FORWARD") for command in ("iptables", "ip6tables")
-    )
-    other = {PutLink(Link("mo1", "bridge", "", 1500)): KernelError("device mo1")}
-    assert shut(other) is None
-    said = shut({**other, PutForwardAccepts(chain): KernelError("shut", remedy=kinds.opened_by_hand(chain))})
-    assert said.summary.startswith(
-        "accepts for our bridges in chain iptables-legacy filter FORWARD are missing: "
-    )
-    assert said.remedy == (
-        "iptables-legacy -I FORWARD -i mo+ -j ACCEPT; iptables-legacy -I FORWARD -o mo+ -j ACCEPT"
-    )
-    refused = {PutForwardAccepts(each): KernelError(kinds.opened_by_hand(each)) for each in (chain, second)}
-    assert "missing (meshctl diff has 1 more): " in shut(refused).summary
+    blocked = {("nft", f"accepts in {name}"): KernelError("shut", remedy=f"open {name}") for name in "ab"}
+    assert shut({}) is None
+    assert shut(blocked).summary == "accepts in a are missing (meshctl diff has 1 more): shut"
+    assert shut(blocked).remedy == "open a"
 
 
 @pytest.mark.parametrize("used, rest", [(0.0, 5.0), (0.005, 5.0), (0.02, 20.0), (3.0, 30.0)])

@@ -16,8 +16,8 @@ from meshd.model import (
     Subnet,
     Version,
 )
-from meshd.plan.changes.ops import DelForwardAccepts, DelLink, PutForwardAccepts
-from meshd.plan.objects import ForwardChain
+from meshd.plan.changes.ops import DelLink
+from meshd.plan.objects import Chain
 from meshd.runtime.eventlog import REPAIRS_NAMED_MAX, STALE_EVENTS_MAX, EventLog
 from meshd.state.addresses.singles import singles_of
 from meshd.state.store import Change
@@ -134,8 +134,9 @@ def test_no_rest_is_counted_where_all_are_named(host):
 
 
 def test_accepts_in_another_firewall_are_told_as_they_come_and_go(host):
-    chain = ForwardChain("ip", "filter", "FORWARD")
-    EventLog(host).passed_through([PutForwardAccepts(chain), DelForwardAccepts(chain)])
+    chain = Chain("ip", "filter", "FORWARD")
+    for added in (True, False):
+        EventLog(host).passed_through(chain, added)
     assert events(host) == [
         {"kind": kind, "chain": "ip filter FORWARD"} for kind in ("forward-opened", "forward-left")
     ]

@@ -16,15 +16,15 @@ import trio.testing
 from meshd.config import COMPARE_REST, EVENT_SETTLE_S, RECONCILE_REST, RECONCILE_S, VANISHED_GRACE_S
 from meshd.kernel.netlink.watch import KernelEvent, Overrun
 from meshd.plan import names
-from meshd.plan.changes import kinds, ops
+from meshd.plan.changes import ops
 from meshd.plan.changes.flapping import FIGHT_BACKOFF_S, FIGHT_REPAIRS_PER_MIN, FIGHT_WINDOW_S
 from meshd.plan.changes.rowevents import EntryEvent
-from meshd.plan.objects import FORWARD_ACCEPTS, FdbTarget, ForwardState, NeighKey
+from meshd.plan.objects import FdbTarget, NeighKey
 from meshd.runtime.reconcile import DELETIONS_ASKED_S, DUMP_AGAIN_S, REFUSED_AGAIN_S
 from meshd.runtime.worker import Worker
 from tests.fake_kernel import refused
 from tests.plan_world import BLUE, OVERLAY, RED, A, B, C, id_of, ip4
-from tests.support.reconciling import FOREIGN_CHANGE, FORWARD_CHAIN, ROW, Coming, Rig, lose
+from tests.support.reconciling import FOREIGN_CHANGE, ROW, Coming, Rig, lose
 
 pytestmark = pytest.mark.usefixtures("inline_threads")
 ROW_GONE = msgspec.structs.replace(FOREIGN_CHANGE, row=ROW, told=EntryEvent(gone=True))
@@ -664,39 +664,6 @@ async def test_a_comparison_that_others_work_held_up_puts_off_no_repair(rig, aut
     rig.event()
     await trio.sleep(2 * EVENT_SETTLE_S + COMPARE_REST * 0.01)
     assert rig.kernel.dumps == before + 1
-
-
-async def test_another_firewall_that_comes_and_goes_is_no_fight_and_nothing_to_repair(rig, autojump_clock):
-    for _ in range(FIGHT_REPAIRS_PER_MIN + 1):
-        rig.kernel.state.forward_chains[FORWARD_CHAIN] = ForwardState(shut=True, accepts=0)
-        rig.event()
-        await trio.sleep(1)
-        assert rig.kernel.state.forward_chains[FORWARD_CHAIN].accepts == FORWARD_ACCEPTS
-        assert rig.forward_chains.pop() == [ops.PutForwardAccepts(FORWARD_CHAIN)]
-        rig.kernel.state.forward_chains[FORWARD_CHAIN] = ForwardState(shut=False, accepts=FORWARD_ACCEPTS)
-        rig.event()
-        await trio.sleep(1)
-        assert rig.kernel.state.forward_chains[FORWARD_CHAIN].accepts == 0
-        assert rig.forward_chains.pop() == [ops.DelForwardAccepts(FORWARD_CHAIN)]
-        del rig.kernel.state.forward_chains[FORWARD_CHAIN]
-        rig.event()
-        await trio.sleep(1)
-    assert (rig.repairs, rig.fights, rig.forward_chains) == ([], [], [])
-
-
-async def test_accepts_that_somebody_takes_out_are_repaired_and_that_again_and_again_is_a_fight(
-    rig, autojump_clock
-):
-    rig.kernel.state.forward_chains[FORWARD_CHAIN] = ForwardState(shut=True, accepts=0)
-    rig.event()
-    await trio.sleep(1)
-    assert rig.forward_chains.pop() == [ops.PutForwardAccepts(FORWARD_CHAIN)]
-    for _ in range(FIGHT_REPAIRS_PER_MIN):
-        rig.kernel.state.forward_chains[FORWARD_CHAIN] = ForwardState(shut=True, accepts=0)
-        rig.event()
-        await trio.sleep(1)
-        assert rig.repairs.pop() == [ops.PutForwardAccepts(FORWARD_CHAIN)]
-    assert (rig.forward_chains, rig.fights) == ([], [{kinds.FORWARD_CHAIN.named(FORWARD_CHAIN)}])
 
 
 async def test_a_start_names_the_rules_by_which_an_earlier_daemons_tables_and_elements_are_recognised():

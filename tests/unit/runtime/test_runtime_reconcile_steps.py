@@ -10,16 +10,16 @@ from meshd.errors import KernelError
 from meshd.kernel.netlink.watch import KernelEvent, Overrun
 from meshd.model import Bridge
 from meshd.plan import names
-from meshd.plan.changes import kernelcache, ops
+from meshd.plan.changes import kernelcache
 from meshd.plan.changes.rowevents import EntryEvent
-from meshd.plan.objects import FdbKey, FdbTarget, Finding, ForwardChain, ForwardState
+from meshd.plan.objects import FdbKey, FdbTarget, Finding
 from meshd.plan.tunnel import ROUTES, UNREACHABLE
 from meshd.plan.view import View
 from meshd.runtime.reconcile import Reconciler
 from meshd.runtime.tunnels import Tunnels
 from tests.fake_kernel import refused
 from tests.plan_world import BLUE, OVERLAY, RED, A, C, id_of
-from tests.support.reconciling import FORWARD_CHAIN, ROW, Coming, Rig, lose
+from tests.support.reconciling import ROW, Coming, Rig, lose
 from tests.support.reports import reporting
 from tests.support.tunnels import MARK, ME, WANT, FakeWireguard
 from tests.unit.steps import Steps, raising
@@ -53,7 +53,6 @@ class TunnelRig(Rig):
                 KernelRepaired=self.repairs.append,
                 KernelFight=self.fights.append,
                 DevicesChanged=lambda: self.told.append("others"),
-                ForwardAcceptsChanged=self.forward_chains.append,
                 ExtrasRepaired=self.told.append,
             ),
         )
@@ -212,19 +211,6 @@ async def test_a_links_grace_counts_from_when_it_was_missed(rig, autojump_clock)
     assert [*rig.reconciler.orphans()] == [WEB]
     rig.reconciler.changed(BLUE, WEB)
     assert rig.reconciler.orphans() == {}, "it may have been attached anew"
-
-
-async def test_accepts_are_told_of_once_they_are_in_and_when_a_change_takes_them_out(rig, autojump_clock):
-    put = ops.PutForwardAccepts(FORWARD_CHAIN)
-    rig.kernel.state.forward_chains[FORWARD_CHAIN] = ForwardState(shut=True, accepts=0)
-    for rig.kernel.refuse in ({put: refused(1)}, {}):
-        rig.event()
-        await trio.sleep(1)
-    await rig.change()
-    view = rig.world.view
-    rig.world.view = lambda: replace(view(), open_forward=False)
-    await rig.change()
-    assert rig.forward_chains == [[put], [ops.DelForwardAccepts(FORWARD_CHAIN)]]
 
 
 async def test_the_tunnel_is_there_before_what_needs_it_and_goes_after_that(rig, monkeypatch, autojump_clock):
@@ -411,12 +397,11 @@ async def test_changes_of_several_networks_and_endpoints_are_applied_together(ri
         assert rig.right()
 
 
-async def test_a_comparison_tells_of_all_its_repairs_and_of_all_chains_that_it_opened(rig, autojump_clock):
-    rows, chains = {*rig.kernel.state.fdb}, {FORWARD_CHAIN, ForwardChain("ip6", "other", "forward")}
+async def test_a_comparison_tells_of_all_its_repairs(rig, autojump_clock):
+    rows = {*rig.kernel.state.fdb}
     rig.kernel.state.fdb.clear()
-    rig.kernel.state.forward_chains.update(dict.fromkeys(chains, ForwardState(shut=True, accepts=0)))
     await trio.sleep(31)
-    assert [{op.key for op in told} for (told,) in (rig.repairs, rig.forward_chains)] == [rows, chains]
+    assert [{op.key for op in told} for told in rig.repairs] == [rows]
 
 
 async def test_a_write_that_fails_as_a_whole_has_failed_in_each_part(rig, autojump_clock):

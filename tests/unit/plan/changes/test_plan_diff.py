@@ -20,8 +20,6 @@ from meshd.plan.objects import (
     FdbKey,
     FdbTarget,
     Finding,
-    ForwardChain,
-    ForwardState,
     Kernel,
     Link,
     NeighKey,
@@ -90,11 +88,6 @@ def test_devices_are_made_bridge_first_and_one_that_only_attach_makes_holds_up_n
     made = [Link("d", "bridge", "", 0), Link("c", "vxlan", "", 0), Link("b", "macvlan", "", 0, parent="eth0")]
     want = Kernel({link.name: link for link in (Link("e", "veth", "", 0), inside, *made[::-1])})
     assert diff(want, Kernel({"a": inside}), deletions=True) == [*map(ops.PutLink, made)]
-
-
-def test_every_forward_chain_is_put_right():
-    want = Kernel(forward_chains=dict.fromkeys(FORWARD_CHAINS, ForwardState(shut=True, accepts=2)))
-    assert diff(want, Kernel(), deletions=False) == [*map(ops.PutForwardAccepts, FORWARD_CHAINS)]
 
 
 def test_a_remote_endpoint_is_removed_in_reverse():
@@ -362,8 +355,6 @@ GROUPS = [(n, 100 + n) for n in range(2)]
 
 
 ELEMENTS = [element("everywhere4", b"\x06", bytes((0, n))) for n in range(3)]
-FORWARD_CHAINS = [ForwardChain("ip", "filter", "FORWARD"), ForwardChain("inet", "filter", "forward")]
-FORWARD_STATES = st.builds(ForwardState, st.booleans(), st.integers(0, 3))
 
 
 @st.composite
@@ -372,8 +363,6 @@ def kernels(draw, right=False):
     kernel = Kernel(firewall=draw(st.sampled_from(["", "table a", "table b"])))
     if kernel.firewall:
         kernel.elements = draw(st.dictionaries(st.sampled_from(ELEMENTS), st.sampled_from((b"1", b"2"))))
-    if not right:
-        kernel.forward_chains = draw(st.dictionaries(st.sampled_from(FORWARD_CHAINS), FORWARD_STATES))
     for single, group in draw(st.lists(st.sampled_from(GROUPS), unique=True)) if not right else ():
         kernel.nexthops |= dict.fromkeys((single, group))
     groups = sorted(id_ for id_ in kernel.nexthops if id_ >= GROUPS[0][1])
@@ -426,9 +415,6 @@ def without_missing_veths(want, have):
 @settings(max_examples=120, deadline=None)
 @given(kernels(right=True), kernels())
 def test_the_ops_reach_the_desired_state_and_delete_only_if_allowed(want, have):
-    want.forward_chains = {
-        chain: ForwardState(state.shut, 2 * state.shut) for chain, state in have.forward_chains.items()
-    }
     reachable = without_missing_veths(want, have)
     fake = FakeKernel(copy.deepcopy(have))
     assert fake.apply(diff(want, have, deletions=True)) == []
@@ -442,7 +428,6 @@ def test_the_ops_reach_the_desired_state_and_delete_only_if_allowed(want, have):
         before, after, wish = (getattr(kernel, name) for kernel in (have, fake.state, reachable))
         assert {key: after.get(key) for key in wish} == wish
         assert after.keys() <= before.keys() | wish.keys()
-    assert fake.state.forward_chains == want.forward_chains
     assert fake.state.links.keys() == have.links.keys() | reachable.links.keys()
     assert fake.state.addrs.keys() >= reachable.addrs.keys()
     assert fake.state.routes.keys() >= reachable.routes.keys()

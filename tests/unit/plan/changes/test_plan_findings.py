@@ -2,16 +2,14 @@
 
 import pytest
 
-from meshd.plan.changes.findings import WHY_ACCEPTS_NOT_NEEDED, WHY_SHUT, findings
-from meshd.plan.changes.kinds import FIREWALL, WHY_LEGACY, opened_by_hand
+from meshd.plan.changes.findings import findings
+from meshd.plan.changes.kinds import FIREWALL
 from meshd.plan.elements import data, element
 from meshd.plan.objects import (
     Dump,
     FdbKey,
     FdbTarget,
     Finding,
-    ForwardChain,
-    ForwardState,
     Kernel,
     Link,
     NeighKey,
@@ -21,7 +19,6 @@ from tests.plan_world import ip4
 
 IP, MAC = ip4("10.1.0.2"), b"\2\0\0\0\0\1"
 ABSENT, STALE = "not in the kernel", "no record explains it"
-NFT, LEGACY = (ForwardChain(family, "filter", "FORWARD") for family in ("ip", "iptables-legacy"))
 
 
 def tables(text, port=0):
@@ -31,10 +28,6 @@ def tables(text, port=0):
 
 def row(**target):
     return Kernel(fdb={FdbKey("mv1", MAC, "master"): FdbTarget(**target)})
-
-
-def accepts(count, *chains):
-    return Kernel(forward_chains=dict.fromkeys(chains or [NFT], ForwardState(shut=True, accepts=count)))
 
 
 def bridges(*names):
@@ -56,12 +49,6 @@ def bridges(*names):
         (Kernel(), Kernel(nexthops={7: None}), [], [STALE]),
         (Kernel(), Kernel(links={"mo1": Link("mo1", "bridge", "", 0)}), [], [STALE]),
         (Kernel(routes={Route("ms1", IP, IP): None}), Kernel(routes={Route("ms2", IP, IP): None}), [ABSENT], [STALE]),
-        (accepts(2), accepts(2), [], []),
-        (accepts(0), accepts(0), [], []),
-        (Kernel(), accepts(2), [], []),
-        (accepts(2), accepts(1), [WHY_SHUT], []),
-        (accepts(0, NFT, LEGACY), accepts(2, NFT, LEGACY), [], [WHY_ACCEPTS_NOT_NEEDED] * 2),
-        (accepts(2, NFT, LEGACY), accepts(0, NFT, LEGACY), [WHY_SHUT, f"{WHY_LEGACY}; run: {opened_by_hand(LEGACY)}"], []),
         (bridges("mo1", "mo2"), bridges("a", "b"), ["is named a", "is named b"], []),
         (tables("a"), Kernel(firewall="a", elements={element("vnis", vni): b"" for vni in (b"1", b"2")}), [], [STALE] * 2),
     ],

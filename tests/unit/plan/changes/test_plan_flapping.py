@@ -15,7 +15,7 @@ from meshd.plan.changes.flapping import (
     Fights,
 )
 from meshd.plan.desired import desired
-from meshd.plan.objects import FORWARD_ACCEPTS, ForwardChain, ForwardState, NeighKey
+from meshd.plan.objects import NeighKey
 from tests.fake_kernel import FakeKernel
 from tests.plan_world import blue_on_two_hosts, ip4
 
@@ -121,28 +121,21 @@ def test_what_somebody_takes_out_of_our_sets_or_puts_there_is_put_right_however_
     assert fights.held(todo, found, 20.0 * FIGHT_REPAIRS_PER_MIN) == {}
 
 
-def test_elements_and_accepts_are_fought_over_by_name_whatever_becomes_of_their_device():
-    chain = ForwardChain("ip", "filter", "FORWARD")
-    want = msgspec.structs.replace(
-        WHOLE, forward_chains={chain: ForwardState(shut=True, accepts=FORWARD_ACCEPTS)}
-    )
+def test_elements_are_fought_over_by_name_whatever_becomes_of_their_device():
     found, _ = without("mo11111111")
     lost = elements.element("bridges", b"mo11111111")
     del found.elements[lost]
-    found.forward_chains = {chain: ForwardState(shut=True, accepts=0)}
-    todo = diff(want, found, deletions=True)
+    todo = diff(WHOLE, found, deletions=True)
     fights = fought(FIGHT_REPAIRS_PER_MIN, todo=todo, found=found)
-    named = {
-        ("nft", 'element inet meshd m_bridges { "mo11111111" }'),
-        ("nft", "accepts for our bridges in chain ip filter FORWARD"),
+    assert {key for key in fights.going if key[0] == "nft"} == {
+        ("nft", 'element inet meshd m_bridges { "mo11111111" }')
     }
-    assert {key for key in fights.going if key[0] == "nft"} == named
     only_device = Fights()
     for n in range(FIGHT_REPAIRS_PER_MIN):
         only_device.note([op for op in todo if isinstance(op, ops.PutLink)], found, n)
     held = only_device.held(todo, found, FIGHT_REPAIRS_PER_MIN)
     assert held
-    assert not {ops.PutElement(lost, b""), ops.PutForwardAccepts(chain)} & held.keys()
+    assert ops.PutElement(lost, b"") not in held
 
 
 def test_memory_is_bounded_where_everything_is_flushed():

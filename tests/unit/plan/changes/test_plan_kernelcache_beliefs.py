@@ -17,8 +17,6 @@ from meshd.plan.objects import (
     Dump,
     FdbKey,
     FdbTarget,
-    ForwardChain,
-    ForwardState,
     Kernel,
     NeighKey,
 )
@@ -45,7 +43,6 @@ MAC = names.endpoint_mac(id_of("db"))
 NEIGHBOUR, STRAY = NeighKey(BR, ip4("10.1.0.66")), NeighKey(BR, ip4("10.1.0.99"))
 PUT = ops.PutNeigh(NEIGHBOUR, MAC)
 ROW, MOVED = FdbKey(VXLAN, MAC, "master"), FdbKey(VETH, MAC, "master")
-CHAIN, SHUT = ForwardChain("ip", "filter", "FORWARD"), ForwardState(shut=True, accepts=0)
 MACVLAN = Network("red", "macvlan", (Subnet("10.9.0.0/24", "10.9.0.1"),))
 
 
@@ -121,32 +118,19 @@ def test_repairs_after_events_and_comparisons_add_up_to_a_fight_that_both_keep_o
     assert_settled(bench)
 
 
-# --- the firewall, and other firewalls -----------------------------------------------------------------------------
-def test_following_another_firewall_is_no_repair_but_putting_our_accepts_back_is():
-    bench = running()
-    chains = bench.kernel.state.forward_chains
-    chains[CHAIN] = SHUT
-    assert [one.object for one in inspect(bench)["missing"]] == ["nft"]
-    for found, repairs, accepts in (
-        (SHUT, [], 2),
-        (SHUT, [ops.PutForwardAccepts(CHAIN)], 2),
-        (ForwardState(shut=False, accepts=2), [], 0),
-        (SHUT, [], 2),
-    ):
-        chains[CHAIN] = found
-        assert (bench.compare(), chains[CHAIN].accepts, counts(bench)) == (repairs, accepts, (0, 0))
+# --- the firewall -----------------------------------------------------------------------------
 
 
-def test_accepts_come_with_the_first_network_and_go_with_the_last():
+def test_the_tables_come_with_the_first_network_and_go_with_the_last():
     bench = Bench(World())
-    bench.kernel.state.forward_chains[CHAIN] = SHUT
     bench.compare()
     bench.world.networks[LAN] = BRIDGE
-    assert ops.PutForwardAccepts(CHAIN) in bench.change(LAN)
+    bench.change(LAN)
+    assert bench.kernel.state.firewall
     assert (bench.change(LAN), bench.cache.networks()) == ([], {LAN})
     del bench.world.networks[LAN]
     bench.change(LAN)
-    assert bench.kernel.state == Kernel(forward_chains={CHAIN: SHUT})
+    assert bench.kernel.state == Kernel()
     assert (counts(bench), bench.cache.networks()) == ((0, 0), set())
 
 

@@ -10,8 +10,6 @@ from meshd.plan.objects import (
     Addr,
     FdbKey,
     FdbTarget,
-    ForwardChain,
-    ForwardState,
     Kernel,
     Link,
     NeighKey,
@@ -20,7 +18,6 @@ from meshd.plan.objects import (
 from tests.plan_world import MARK, ip4
 
 IP, MAC = ip4("10.1.0.1"), b"\2\0\0\0\0\1"
-CHAIN = ForwardChain("ip", "filter", "FORWARD")
 
 
 def networks(*numbers, bridge="mo", port="mv", **more):
@@ -34,10 +31,6 @@ def networks(*numbers, bridge="mo", port="mv", **more):
         kernel.neigh[NeighKey(br, IP)] = MAC
         kernel.elements[element("bridges", b"mo%d" % n)] = b""
     return kernel
-
-
-def chain(accepts, shut=True):
-    return Kernel(forward_chains={} if accepts is None else {CHAIN: ForwardState(shut, accepts)})
 
 
 def test_joining_and_subtracting_leave_the_firewalls_text():
@@ -56,16 +49,9 @@ def test_a_kernel_is_divided_by_the_keys_of_another_and_keeps_its_values(text, w
     assert kernels.beyond(kernel, other) == networks(1, firewall=outside)
 
 
-@pytest.mark.parametrize(
-    ("found", "wanted", "beyond"), [(1, 0, 1), (2, 2, None), (0, 0, None), (2, None, None)]
-)
-def test_accepts_are_unwanted_where_their_chain_should_have_none(found, wanted, beyond):
-    assert kernels.beyond(chain(found), chain(wanted)) == chain(beyond)
-
-
-def test_the_tables_count_as_one_object_and_so_does_a_chain_with_our_accepts():
-    some = (networks(1), networks(1, firewall="ab", nexthops={7: None}), chain(0), chain(2))
-    assert [*map(kernels.size, some)] == [8, 10, 0, 1]
+def test_the_tables_count_as_one_object():
+    some = (networks(1), networks(1, firewall="ab", nexthops={7: None}))
+    assert [*map(kernels.size, some)] == [8, 10]
 
 
 def test_a_networks_share_is_found_by_the_marks_of_its_devices():
@@ -84,10 +70,6 @@ def test_a_networks_share_is_found_by_the_marks_of_its_devices():
         (networks(1, firewall="a"), ops.SetFirewall(""), replace(networks(1), elements={})),
         (Kernel(), ops.DelNexthop(7), Kernel()),
         (Kernel(), ops.PutAddr(Addr("mo1", IP, 24)), Kernel(addrs=networks(1).addrs)),
-        (chain(0), ops.PutForwardAccepts(CHAIN), chain(2)),
-        (chain(2), ops.DelForwardAccepts(CHAIN), chain(0)),
-        (chain(2, shut=False), ops.DelForwardAccepts(CHAIN), chain(0, shut=False)),
-        (Kernel(), ops.DelForwardAccepts(CHAIN), chain(0, shut=False)),
     ],
 )
 def test_an_op_does_to_the_value_what_it_does_to_the_real_kernel(before, op, after):
@@ -111,10 +93,3 @@ def test_letting_go_empties_the_rows_alone():
     kernel = networks(1, 2)
     kernels.let_go(kernel)
     assert kernel == replace(networks(1, 2), fdb={}, neigh={})
-
-
-def test_each_chain_counts_by_its_own_accepts():
-    chains = [replace(CHAIN, chain=name) for name in "abcd"]
-    found = Kernel(forward_chains={each: ForwardState(True, n // 2) for n, each in enumerate(chains)})
-    wanted = Kernel(forward_chains=dict.fromkeys(chains, ForwardState(True, 0)))
-    assert (kernels.size(found), [*kernels.beyond(found, wanted).forward_chains]) == (2, chains[2:])

@@ -4,11 +4,10 @@ import pytest
 
 from meshd.plan.changes import kinds, ops
 from meshd.plan.elements import element
-from meshd.plan.objects import BROADCAST, Addr, FdbKey, FdbTarget, ForwardChain, Link, NeighKey, Route
+from meshd.plan.objects import BROADCAST, Addr, FdbKey, FdbTarget, Link, NeighKey, Route
 from tests.plan_world import ip4
 
 IP, SOURCE, MAC = ip4("10.1.0.0"), ip4("10.2.0.1"), b"\2\0\0\0\0\1"
-CHAIN = ForwardChain("ip", "filter", "FORWARD")
 
 
 @pytest.mark.parametrize(
@@ -29,8 +28,6 @@ CHAIN = ForwardChain("ip", "filter", "FORWARD")
         (ops.SetFirewall(""), "nft tables inet meshd and bridge meshd", ""),
         (ops.PutElement(element("ports", b"mh1"), b""), 'nft element bridge meshd m_ports { "mh1" }', "mh1"),
         (ops.DelElement(element("members4", IP)), "nft element inet meshd m_members4 { 10.1.0.0 }", ""),
-        (ops.PutForwardAccepts(CHAIN), "nft accepts for our bridges in chain ip filter FORWARD", ""),
-        (ops.DelForwardAccepts(CHAIN), "nft accepts for our bridges in chain ip filter FORWARD", ""),
     ],
 )  # fmt: skip
 def test_an_op_names_its_object_and_its_device(op, text, device):
@@ -41,13 +38,6 @@ def test_an_op_names_its_object_and_its_device(op, text, device):
 def test_only_tables_have_another_name_in_a_cluster_on_another_port():
     assert kinds.text(kinds.FIREWALL, "meshd-8472") == "nft tables inet meshd-8472 and bridge meshd-8472"
     assert kinds.text(("link", "dev meshd0"), "meshd-8472") == "link dev meshd0"
-
-
-def test_a_legacy_chain_comes_with_the_commands_that_open_it():
-    assert kinds.opened_by_hand(CHAIN) == ""
-    assert kinds.opened_by_hand(ForwardChain("iptables-legacy", "filter", "X")).endswith(
-        "iptables-legacy -I X -i mo+ -j ACCEPT; iptables-legacy -I X -o mo+ -j ACCEPT"
-    )
 
 
 def test_a_whole_firewall_is_shown_by_its_size():

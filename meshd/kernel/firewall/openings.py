@@ -1,0 +1,173 @@
+"""Keeps meshd's accept rules (plan/host/openings.py) in other programs' nftables chains. All calls block.
+
+Other programs' rules are never changed. A program can lock its table with the flag ``owner``, as firewalld
+does since 2.2, and meshd never writes iptables-legacy. blockers.py reports such firewalls to the operator.
+"""
+
+import json
+import socket
+from collections.abc import Callable, Iterator
+from operator import attrgetter
+from typing import Any, Literal, NamedTuple
+
+from meshd.errors import KernelError
+from meshd.kernel.firewall import blockers, foreign, nfttool
+from meshd.kernel.netlink.own_events import OwnEvents
+from meshd.plan.changes.kinds import NFT, Named
+from meshd.plan.host import openings
+from meshd.plan.host.openings import Addition, Hook
+from meshd.plan.objects import Chain, Finding
+
+WHY_SHUT = "that chain drops traffic forwarded for meshd's networks"
+WHY_MISPLACED = "they are not directly before the chain's default drop"
+WHY_NEEDLESS = "that chain drops nothing without these rules, or open_forward is off"
+
+
+class Edit(NamedTuple):
+    """A change that meshd has made to its rules in a forward chain."""
+
+    chain: Chain
+    what: Literal["added", "removed", "restored"]
+
+
+class _Difference(NamedTuple):
+    """meshd's rules for one base chain, as they are and as they should be."""
+
+    chain: Chain
+    have: dict[int, Addition]  # by handle
+    want: list[Addition]
+
+    @property
+    def is_settled(self) -> bool:
+        by_chain = attrgetter("chain")
+        return sorted(self.have.values(), key=by_chain) == sorted(self.want, key=by_chain)
+
+
+def named(chain: Chain) -> Named:
+    """Return the display name of meshd's rules in a forward chain."""
+    return NFT, f"accepts for our bridges in chain {chain}"
+
+
+class Openings:
+    """Manages one cluster's rules in the other firewalls of a namespace. Use one thread at a time.
+
+    ``generation`` returns the kernel's counter of nftables transactions. ``table`` is the name of the
+    cluster's own nftables tables.
+    """
+
+    def __init__(self, echoes: OwnEvents, generation: Callable[[], int | None], table: str) -> None:
+        self._echoes = echoes
+        self._generation = generation
+        self._table = table
+        self._firewalls = foreign.Firewalls(echoes, None)
+        self._wanted: dict[Hook, bool] = {}
+        self._opened: set[Chain] = set()  # the forward chains that had meshd's rules after the last pass
+        # For each hook, why chains still drop meshd's packets, as of the last pass.
+        self.blocked: dict[Hook, dict[Chain, KernelError]] = {"forward": {}, "input": {}}
+
+    def firewalls(self) -> foreign.Firewalls:
+        """Return the other firewalls' rules, which are read again only after a change. Raises KernelError."""
+        if (generation := self._generation()) != self._firewalls.generation:
+            self._firewalls = foreign.Firewalls(self._echoes, generation)
+        return self._firewalls
+
+    def ensure(self, hook: Hook, *, wanted: bool) -> list[Edit]:
+        """Add, move or remove the rules on one hook, and update ``blocked``.
+
+        Raises KernelError if the firewalls cannot be read.
+        """
+        self._wanted[hook] = wanted
+        firewalls, refused = self.firewalls(), dict[Chain, KernelError]()
+        differences = list(self._differences(firewalls, hook, refused))
+        pending = [each for each in differences if not each.is_settled]
+        if pending and self._generation() != firewalls.generation:
+            # A table that was reloaded meanwhile uses the same handles for other rules. Read it once more.
+            differences = list(self._differences(self.firewalls(), hook, refused))
+            pending = [each for each in differences if not each.is_settled]
+        done = []
+        for each in pending:
+            try:
+                self._write(hook, each)
+                done.append(each)
+            except KernelError as error:
+                refused[each.chain] = error
+        if hook == "input":
+            self.blocked[hook] = blockers.of_queries(self.firewalls(), refused)
+            return []
+        self.blocked[hook] = refused | blockers.of_forwarding(firewalls) if wanted else {}
+        edits = [Edit(each.chain, what) for each in done if (what := self._kind(each))]
+        self._opened = {each.chain for each in differences if each.want and each.chain not in refused}
+        return edits
+
+    def repair(self) -> list[Edit]:
+        """Follow other programs' changes, on the hooks that ``ensure`` has handled. Raises KernelError."""
+        return [edit for hook, wanted in self._wanted.items() for edit in self.ensure(hook, wanted=wanted)]
+
+    def findings(self) -> tuple[list[Finding], list[Finding]]:
+        """Return two lists for ``meshctl diff``: the missing and the unwanted rules in forward chains.
+
+        Raises KernelError.
+        """
+        firewalls, blocked = self.firewalls(), dict[Chain, KernelError]()
+        missing, stale = [], []
+        for each in self._differences(firewalls, "forward", blocked):
+            if each.want and not each.is_settled:
+                why, refused = (
+                    WHY_MISPLACED if each.have else WHY_SHUT,
+                    self.blocked["forward"].get(each.chain),
+                )
+                missing.append(Finding(*named(each.chain), f"{why}; {refused.what}" if refused else why))
+            elif not each.is_settled:
+                stale.append(Finding(*named(each.chain), WHY_NEEDLESS))
+        if self._wanted.get("forward"):
+            blocked |= blockers.of_forwarding(firewalls)
+        return missing + [Finding(*named(chain), error.what) for chain, error in blocked.items()], stale
+
+    def _kind(self, each: _Difference) -> Literal["added", "removed", "restored", ""]:
+        """Name the change that settled a difference. Rules that only moved are not worth a report."""
+        if not each.want:
+            return "removed"
+        return "" if each.have else "restored" if each.chain in self._opened else "added"
+
+    def _differences(
+        self, firewalls: foreign.Firewalls, hook: Hook, refused: dict[Chain, KernelError]
+    ) -> Iterator[_Difference]:
+        """Compare each base chain on a hook with its plan. Chains that have no plan go into ``refused``."""
+        devices = [name for _, name in socket.if_nameindex()]
+        for table, bases in firewalls.on(hook).items():
+            if table.is_owned:
+                continue
+            have, found = openings.present(table.chains, openings.comment(hook, self._table)), []
+            for base in bases:
+                plan = openings.plan(base, table.chains, devices) if self._wanted.get(hook) else None
+                if plan is not None and plan.shared:
+                    refused[foreign.chain_of(base)] = blockers.shared(plan.shared)
+                want = plan.additions if plan is not None else []
+                chains = {base["name"], *(each.chain for each in want)}
+                own = {handle: have.pop(handle) for handle, each in [*have.items()] if each.chain in chains}
+                found.append(_Difference(foreign.chain_of(base), own, want))
+            # Rules in any other chain, such as DOCKER-USER, are removed along with the first chain's change.
+            found[0].have.update(have)
+            yield from found
+
+    def _write(self, hook: Hook, each: _Difference) -> None:
+        """Replace meshd's rules for one base chain, in one transaction. Raises KernelError."""
+        table = {"family": each.chain.family, "table": each.chain.table}
+        commands: list[dict[str, Any]] = [
+            {"delete": {"rule": {**table, "chain": old.chain, "handle": handle}}}
+            for handle, old in each.have.items()
+        ]
+        for new in each.want:
+            *matches, verdict = new.parts
+            rule = {
+                **table,
+                "chain": new.chain,
+                "comment": openings.comment(hook, self._table),
+                "expr": [*matches, {"counter": None}, verdict],
+            }
+            at_end = new.before is None
+            commands.append(
+                {"add": {"rule": rule}} if at_end else {"insert": {"rule": rule | {"handle": new.before}}}
+            )
+        script = json.dumps({"nftables": commands})
+        nfttool.run(self._echoes, ["-j", "-f", "-"], script, about=f"chain {each.chain} was not changed")

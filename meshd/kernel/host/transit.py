@@ -1,0 +1,114 @@
+"""Turns on IP forwarding for meshd's networks only (plan/host/transit.py). Most calls block."""
+
+import socket
+from collections.abc import Iterable, Set
+from contextlib import suppress
+from pathlib import Path
+
+from meshd.kernel import failures
+from meshd.kernel.firewall.nft import Firewall
+from meshd.kernel.firewall.rulesets import RulesetTables
+from meshd.kernel.host import forwarding
+from meshd.kernel.netlink.netlink import Netlink
+from meshd.plan import names
+from meshd.plan.changes.kinds import Named
+from meshd.plan.host.forwarding import needs_advertisements
+from meshd.plan.host.transit import FOR_MESHD, Guard
+from meshd.plan.objects import Finding
+
+DEVICE_SWITCH = {4: "forwarding", 6: "force_forwarding"}
+"""By IP version: the setting that makes a single device forward. IPv6 has one since Linux 6.17."""
+
+
+class Transit:
+    """Sets the forwarding switches of one namespace, and keeps the table that limits their effect."""
+
+    def __init__(self, link: Netlink, firewall: Firewall) -> None:
+        self._link = link
+        self._guard = Guard()
+        self._tables = RulesetTables(self._guard, firewall)
+        self.limited: Set[int] = frozenset()  # the IP versions that the table limits
+
+    def enable(self, version: int) -> None:
+        """Turn on forwarding of one IP version if it is off. Raises KernelError."""
+        if _read(version, "all", "forwarding") != 0:
+            return
+        routers = _routers(version, _devices())
+        self._limit({*_for_meshd(), version})  # first, so that the host never forwards without the table
+        try:
+            with failures.converted(f"turning on IPv{version} forwarding"):
+                self._switch_on(version, routers)
+        finally:
+            self._limit(_for_meshd())
+
+    def _switch_on(self, version: int, routers: Iterable[str]) -> None:
+        if version == 6:
+            for device in filter(needs_advertisements, forwarding.read_forwarding(self._link).devices):
+                _write(6, device.name, "accept_ra", 2)  # otherwise the kernel would delete the default route
+        if _read(version, "all", "forwarding") == 0:  # Docker may have started meanwhile
+            _write(version, "all", "forwarding", FOR_MESHD)
+            for name in routers:
+                _write(version, name, DEVICE_SWITCH[version], 1)
+
+    def is_outdated(self) -> bool:
+        """Return whether another program has taken over a forwarding switch. This does not block."""
+        return _for_meshd() != self.limited
+
+    def repair(self) -> list[Named]:
+        """Update the table to match the switches, and return what another program had changed in it.
+
+        Raises KernelError.
+        """
+        self._limit(_for_meshd())
+        return self._tables.repair(deletions=True)
+
+    def findings(self) -> tuple[list[Finding], list[Finding]]:
+        """Return the table's missing and unwanted parts, for ``meshctl diff``. Raises KernelError."""
+        return self._tables.findings(None)
+
+    def remove(self) -> None:
+        """Turn off the forwarding that meshd has turned on, and delete the table. Raises KernelError."""
+        with failures.converted("turning off forwarding"):
+            for version in _for_meshd():
+                routers, redirects = _routers(version, _devices()), _read(version, "all", "accept_redirects")
+                _write(version, "all", "forwarding", 0)
+                _write(version, "all", "accept_redirects", redirects or 0)  # IPv4's switch also sets this
+                for name in routers:
+                    _write(version, name, DEVICE_SWITCH[version], 1)
+        self._limit(frozenset())
+
+    def _limit(self, versions: Set[int]) -> None:
+        devices = _devices() if versions else []
+        self._guard.limit({version: _routers(version, devices) for version in versions}, devices)
+        self._tables.change(self._guard.take_changes())
+        self.limited = versions
+
+
+def _for_meshd() -> frozenset[int]:
+    """Return the IP versions that are forwarded only because of meshd."""
+    return frozenset(version for version in (4, 6) if _read(version, "all", "forwarding") == FOR_MESHD)
+
+
+def _devices() -> list[str]:
+    return [name for _, name in socket.if_nameindex() if not names.is_ours(name)]
+
+
+def _routers(version: int, devices: Iterable[str]) -> list[str]:
+    """Return the devices that somebody else has set to forward."""
+    return [name for name in devices if _read(version, name, DEVICE_SWITCH[version]) == 1]
+
+
+def _path(version: int, device: str, setting: str) -> Path:
+    return Path(f"/proc/sys/net/ipv{version}/conf", device, setting)
+
+
+def _read(version: int, device: str, setting: str) -> int | None:
+    """Return a setting, or None if the kernel lacks it or the device is gone."""
+    with suppress(OSError):
+        return int(_path(version, device, setting).read_text())
+    return None
+
+
+def _write(version: int, device: str, setting: str, value: int) -> None:
+    with suppress(FileNotFoundError):  # the device is gone
+        _path(version, device, setting).write_text(str(value))

@@ -1,0 +1,133 @@
+"""The rules that meshd adds to other programs' firewalls, so that a default drop spares its networks.
+
+An accept rule in meshd's own tables cannot help, because a drop in any chain on a hook is final. The rules
+are in nft's JSON form. They use only what iptables-nft writes itself, because it shows a rule that it cannot
+parse as accepting everything, and would restore it that way.
+"""
+
+import re
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import Any, Literal, NamedTuple
+
+from meshd.plan import names
+from meshd.plan.host import defaultdrop, verdicts
+from meshd.plan.host.defaultdrop import Place, Rules
+from meshd.plan.host.remedies import SERVERS
+from meshd.plan.host.verdicts import Part, Rule
+
+Hook = Literal["forward", "input"]
+"""On ``forward``, meshd accepts its bridges' packets. On ``input``, it accepts containers' DNS queries."""
+
+COMMENT = re.compile(rf"{names.MARK}(-\d+)?: (open_forward|queries)")
+"""Matches the comments of the rules of all meshd clusters on this host."""
+
+BRIDGES = f"{names.BRIDGE}*"  # also covers the devices of --host-access
+_ACCEPT: Part = {"accept": None}
+_DROP: Part = {"drop": None}
+
+
+class Addition(NamedTuple):
+    """One of meshd's rules, and its position in another program's table."""
+
+    chain: str
+    before: int | None  # the handle of the next rule that is not meshd's, or None at the end of the chain
+    parts: Sequence[Part]  # the matches and the verdict
+
+
+class Plan(NamedTuple):
+    """The rules that one base chain needs."""
+
+    additions: list[Addition]
+    shared: str = ""  # the chain with the default drop, if rules there would also open something else
+
+
+def comment(hook: Hook, table: str) -> str:
+    """Return the comment that marks the rules of the cluster whose own tables are called ``table``.
+
+    All clusters need the same rule for DNS queries, so they share it.
+    """
+    return f"{table}: open_forward" if hook == "forward" else f"{names.MARK}: queries"
+
+
+def plan(base: Mapping[str, Any], rules: Rules, devices: Iterable[str]) -> Plan:
+    """Return the rules that lift a base chain's default drop. ``devices`` names the host's interfaces."""
+    theirs = {chain: [rule for rule in own if not is_meshds(rule)] for chain, own in rules.items()}
+    places = defaultdrop.places(base, theirs)
+    if base["hook"] == "input":
+        exceptions, accepts = [], list(_queries(base["family"]))
+    elif shared := [place.chain for place in places if place.shared]:
+        return Plan([], "" if _forwards_bridges(base, theirs) else shared[0])
+    else:
+        exceptions = [*_docker_bridges(theirs.get(base["name"], ())), *_lookalikes(devices)]
+        accepts = [[_interface(way, BRIDGES), _ACCEPT] for way in ("iifname", "oifname")]
+    return Plan([each for place in places for each in _at(place, exceptions, accepts)])
+
+
+def present(rules: Rules, mark: str) -> dict[int, Addition]:
+    """Return the rules of a table that have the comment ``mark``, by handle, in their order in each chain."""
+    found = {}
+    for chain, own in rules.items():
+        for index, rule in enumerate(own):
+            if rule.get("comment") == mark:
+                before = next((each["handle"] for each in own[index:] if not is_meshds(each)), None)
+                found[rule["handle"]] = Addition(chain, before, verdicts.significant(rule))
+    return found
+
+
+def is_meshds(rule: Rule) -> bool:
+    """Return whether any meshd cluster on this host has added a rule."""
+    return COMMENT.fullmatch(rule.get("comment", "")) is not None
+
+
+def _forwards_bridges(base: Mapping[str, Any], rules: Rules) -> bool:
+    """Return whether the operator's own rules accept the packets from meshd's bridges."""
+    packet = {"meta iifname": names.ANY_BRIDGE, "ct state": "new"}
+    return verdicts.judge(lambda chain: rules.get(chain, ()), base, packet).accepted
+
+
+def _at(place: Place, exceptions: list[list[Part]], accepts: list[list[Part]]) -> list[Addition]:
+    only = [] if place.only is None else [place.only]
+    for part in only:
+        if (name := str(part["match"]["right"])) == BRIDGES or names.is_ours(name):
+            return []  # the operator has put meshd's bridges into this zone
+        accepts = [parts for parts in accepts if verdicts.tested(parts[0]) != verdicts.tested(part)]
+    wanted = (*exceptions, *accepts) if accepts else ()
+    return [Addition(place.chain, place.before, [*only, *parts]) for parts in wanted]
+
+
+def _queries(table_family: str) -> Iterator[list[Part]]:
+    """Yield the accept rules for DNS queries.
+
+    They name no port, because meshd's own table lets nothing else through to the name server's address.
+    """
+    for family, server in SERVERS.items():
+        if table_family in ("inet", family):
+            destination = _match({"payload": {"protocol": family, "field": "daddr"}}, server)
+            yield [_interface("iifname", BRIDGES), destination, _ACCEPT]
+
+
+def _docker_bridges(forward: Sequence[Rule]) -> Iterator[list[Part]]:
+    """Keep the default drop for packets to Docker's bridges.
+
+    Up to Docker 27, nothing else protects the ports that its containers do not publish. Those versions have a
+    rule ``-o BRIDGE -j DOCKER`` for each bridge.
+    """
+    for rule in forward:
+        parts = verdicts.significant(rule)
+        if parts[1:] == [{"jump": {"target": "DOCKER"}}] and verdicts.tested(parts[0]) == "meta oifname":
+            yield [_interface("iifname", BRIDGES), parts[0], _DROP]
+
+
+def _lookalikes(devices: Iterable[str]) -> Iterator[list[Part]]:
+    """Keep the default drop for other programs' devices whose names start like meshd's, such as modem0."""
+    for name in names.lookalikes(devices):
+        yield [_interface("iifname", name), _interface("oifname", BRIDGES, "!="), _DROP]
+        yield [_interface("iifname", BRIDGES, "!="), _interface("oifname", name), _DROP]
+
+
+def _interface(way: str, name: str, op: str = "==") -> Part:
+    return _match({"meta": {"key": way}}, name, op)
+
+
+def _match(left: Part, right: str, op: str = "==") -> Part:
+    return {"match": {"op": op, "left": left, "right": right}}

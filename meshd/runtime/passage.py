@@ -1,0 +1,100 @@
+"""Keeps the host forwarding the packets of meshd's networks, past the default drops of other firewalls."""
+
+from collections import deque
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+
+import structlog
+
+from meshd.errors import KernelError
+from meshd.kernel.firewall.openings import Edit, Openings, named
+from meshd.kernel.host.transit import Transit
+from meshd.model import Network
+from meshd.plan.changes.kinds import Named
+from meshd.plan.objects import Finding
+from meshd.plan.view import View
+from meshd.runtime import reports
+
+log = structlog.get_logger("meshd.kernel")
+
+
+class Passage:
+    """The reconciler's part for IP forwarding and for meshd's rules in other firewalls.
+
+    Methods run in the kernel thread, except where noted.
+    """
+
+    def __init__(self, openings: Openings, transit: Transit) -> None:
+        self._openings = openings
+        self._transit = transit
+        self._accepting: bool | None = None
+        # The IP versions for which forwarding has been turned on, if it was off. That is done only once, so
+        # that the operator can turn it off. An alarm then says so.
+        self._enabled: set[int] = set()
+        self._reports: deque[object] = deque()
+        self.failed = False  # whether the last attempt to read or write the rules failed
+        self.blocked: dict[Named, KernelError] = {}  # the forward chains that meshd could not open, and why
+
+    def follow(self, view: View, networks: Iterable[Network], *, in_use: bool) -> None:
+        """Let the packets of ``networks`` through. This is cheap unless something has to change.
+
+        ``in_use`` says whether this host has any of meshd's bridges.
+        """
+        if view.enable_forwarding and len(self._enabled) < 2:
+            versions = {6 if ":" in subnet.cidr else 4 for each in networks for subnet in each.subnets}
+            for version in versions - self._enabled:
+                self._enabled.add(version)
+                try:
+                    self._transit.enable(version)
+                except KernelError as error:
+                    log.warning("IP forwarding stays off", error=error.what)
+        if (accepting := in_use and view.open_forward) != self._accepting:
+            self._accepting = accepting
+            with self._attempt():
+                self._note(self._openings.ensure("forward", wanted=accepting))
+
+    def repair(self) -> list[Named]:
+        """Follow other programs' changes, and return the rules that one of them had removed."""
+        self.failed, repaired = False, []
+        with self._attempt():
+            repaired += self._transit.repair()
+        with self._attempt():
+            edits = self._openings.repair()
+            self._note(edits)
+            repaired += [named(chain) for chain, what in edits if what == "restored"]
+        if repaired:
+            self._reports.append(reports.ExtrasRepaired(repaired))
+        return repaired
+
+    def add_findings(self, found: dict[str, list[Finding]]) -> None:
+        """Add the missing and the unwanted rules to ``found``. Raises KernelError."""
+        for missing, stale in (self._transit.findings(), self._openings.findings()):
+            found["missing"] += missing
+            found["stale"] += stale
+
+    def remove(self) -> None:
+        """Undo everything, after this host has left the cluster. Raises KernelError."""
+        self._transit.remove()
+        self._openings.ensure("forward", wanted=False)
+        self._openings.ensure("input", wanted=False)
+
+    def take_reports(self) -> Iterator[object]:
+        """Yield the events (reports.py) since the last call. Call this on the event loop."""
+        while self._reports:
+            yield self._reports.popleft()
+
+    @contextmanager
+    def _attempt(self) -> Iterator[None]:
+        try:
+            yield
+        except KernelError as error:
+            self.failed = True
+            log.warning("the host's firewalls could not be updated", error=error.what, seldom=True)
+
+    def _note(self, edits: list[Edit]) -> None:
+        self.blocked = {named(chain): error for chain, error in self._openings.blocked["forward"].items()}
+        self._reports += [
+            reports.ForwardAcceptsChanged(chain, what == "added")
+            for chain, what in edits
+            if what != "restored"
+        ]

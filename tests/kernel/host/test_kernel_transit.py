@@ -1,0 +1,122 @@
+"""Forwarding that meshd turns on serves only meshd's networks, judged by real packets in both families."""
+
+import itertools
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from meshd.kernel.namespace import Namespace
+from tests.kernel.iproute2 import ip_batch
+
+DEVICES = ("eth0", "eth1", "modem0", "mo01234567")
+FORGET = Path(__file__).parents[3] / "systemd/forget"
+VERSIONS = (4, 6)
+
+
+def address(version, link, host):
+    return f"10.0.{link}.{host}" if version == 4 else f"fd00:{link + 1}::{host}"
+
+
+def configure(ns, device, link, host):
+    ip_batch(
+        ns, f"link set {device} up", f"address add {address(4, link, host)}/24 dev {device}",
+        f"address add {address(6, link, host)}/64 dev {device} nodad",
+    )  # fmt: skip
+
+
+@pytest.fixture
+def host(make_netns):
+    """A host that does not forward, with a neighbour behind each of DEVICES."""
+    host = make_netns()
+    host.neighbours = [make_netns() for _ in DEVICES]
+    for ns in (host, *host.neighbours):
+        ns.run("sysctl", "-qw", "net.ipv6.conf.default.accept_dad=0", "net.ipv4.ip_forward=0")
+    for link, (device, neighbour) in enumerate(zip(DEVICES, host.neighbours, strict=True)):
+        ip_batch(host, f"link add {device} type veth peer name eth0 netns {neighbour.name}")
+        configure(host, device, link, 1)
+        configure(neighbour, "eth0", link, 2)
+        ip_batch(neighbour, *(f"route add default via {address(version, link, 1)}" for version in VERSIONS))
+    with host.call(Namespace) as host.kernel:
+        yield host
+
+
+def reached(host, version):
+    """Return the devices whose neighbours can ping the neighbour on eth0."""
+    pings = [
+        subprocess.Popen(
+            ["ip", "netns", "exec", ns.name, "ping", "-q", "-c1", "-i0.1", "-w1", address(version, 0, 2)],
+            stdout=subprocess.DEVNULL,
+        )
+        for ns in host.neighbours[1:]
+    ]
+    return list(itertools.compress(DEVICES[1:], [ping.wait() == 0 for ping in pings]))
+
+
+def switch(host, version):
+    return host.run("sysctl", "-n", f"net.ipv{version}.conf.all.forwarding").stdout.strip()
+
+
+def tables(host):
+    return host.run("nft", "list", "tables").stdout
+
+
+@pytest.mark.parametrize("version", VERSIONS)
+def test_only_meshds_bridges_are_forwarded_until_another_program_turns_forwarding_on(host, version):
+    host.call(host.kernel.transit.enable, version)
+    assert (reached(host, version), switch(host, 10 - version)) == (["mo01234567"], "0")
+    host.run("nft", "flush", "ruleset")
+    with host.call(Namespace) as restarted:
+        host.call(restarted.transit.repair)
+        assert reached(host, version) == ["mo01234567"]
+        assert host.call(restarted.transit.findings) == ([], [])
+        saved = host.run("nft", "list", "ruleset").stdout
+
+        host.run("sysctl", "-qw", f"net.ipv{version}.conf.all.forwarding=1")
+        assert host.call(restarted.transit.is_outdated)
+        host.call(restarted.transit.repair)
+        assert (reached(host, version), tables(host)) == ([*DEVICES[1:]], "")
+        host.run("nft", "-f", "-", input=saved)
+        host.call(restarted.transit.repair)
+        assert tables(host) == ""
+
+
+def test_a_router_stays_a_router(host):
+    host.run(
+        "sysctl",
+        "-qw",
+        "net.ipv6.conf.all.forwarding=1",
+        "net.ipv4.conf.eth0.forwarding=1",
+        "net.ipv4.conf.eth1.forwarding=1",
+    )
+    for version in VERSIONS:
+        host.call(host.kernel.transit.enable, version)
+    assert (reached(host, 4), reached(host, 6)) == (["eth1", "mo01234567"], [*DEVICES[1:]])
+    host.call(host.kernel.transit.remove)
+    assert (reached(host, 4), switch(host, 6)) == (["eth1"], "1")
+
+
+def test_other_bridges_still_pass_frames_under_br_netfilter(host):
+    if host.run("sysctl", "-qw", "net.bridge.bridge-nf-call-iptables=1", check=False).returncode:
+        pytest.skip("needs br_netfilter")
+    ip_batch(host, "link add br0 up type bridge", "link set eth0 master br0", "link set eth1 master br0")
+    configure(host.neighbours[1], "eth0", 0, 3)
+    for version in VERSIONS:
+        host.call(host.kernel.transit.enable, version)
+        host.neighbours[1].run("ping", "-c1", "-i0.1", "-w10", address(version, 0, 2))
+
+
+@pytest.mark.parametrize("purge", [False, True])
+def test_leaving_or_purging_turns_forwarding_off_again(host, purge):
+    host.run("sysctl", "-qw", "net.ipv4.conf.all.accept_redirects=0")
+    host.run("iptables-nft", "-P", "FORWARD", "DROP")
+    for version in VERSIONS:
+        host.call(host.kernel.transit.enable, version)
+    if purge:
+        host.call(lambda: host.kernel.openings.ensure("forward", wanted=True))
+        host.run("sh", str(FORGET))
+    else:
+        host.call(host.kernel.transit.remove)
+    assert [switch(host, version) for version in VERSIONS] == ["0", "0"]
+    assert "meshd" not in host.run("nft", "list", "ruleset").stdout
+    assert host.run("sysctl", "-n", "net.ipv4.conf.all.accept_redirects").stdout == "0\n"
