@@ -61,7 +61,7 @@ def base(*more: str, release: str = "bookworm") -> Path:
         with tempfile.TemporaryDirectory() as scratch:
             call(
                 "unshare", "--mount", "--propagation", "private",  # an interrupted build leaves no mounts behind
-                "mmdebstrap", "--variant=apt", f"--include={packages}", release, folder,
+                "mmdebstrap", "--variant=apt", f"--include={packages}", "--dpkgopt=force-unsafe-io", release, folder,
                 *_sources(release, Path(scratch)),
             )  # fmt: skip
         # the wires are laid from outside, so networkd has nothing to manage and would wait for ever
