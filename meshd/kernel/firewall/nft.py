@@ -49,6 +49,8 @@ while tables from this cluster's former VXLAN port exist, so that the reconciler
 """
 
 _SEAL = re.compile(PREFIX + r"seal_([0-9a-f]{16})_([0-9a-f]{16})\Z")
+# The keys in nft's listing that change although the rules do not. Newer versions list a set's "count".
+_VARYING = ("handle", "elem", "count")
 _FAST_PATH = "_fast"
 """The name suffix of an nftables table that earlier versions leave behind when they are killed.
 
@@ -292,7 +294,7 @@ class Firewall:
                 if match and seal is None:
                     seal = (match[1], match[2])
                 elif kind != "metainfo":
-                    kept.append((kind, {key: value[key] for key in value if key not in ("handle", "elem")}))
+                    kept.append((kind, {key: value[key] for key in value if key not in _VARYING}))
         return _hash(json.dumps(kept, sort_keys=True)), seal
 
     def _read(self, table: str, sets: Sequence[str]) -> Elements:

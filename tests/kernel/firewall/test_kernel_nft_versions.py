@@ -119,6 +119,14 @@ def test_the_tables_that_drop_packets_are_right_from_their_first_transaction(
     assert netns.call(policy.held) == examples(filled)
 
 
+@pytest.mark.parametrize("release", each_of(*zip(RELEASES)))
+def test_elements_that_rules_add_are_no_change_of_the_rules(netns, start, monkeypatch, release):
+    nfts.use(monkeypatch, release)
+    netns.call(start().set, TEXT, {})
+    netns.run("nft", "add element bridge meshd m_claim_rates { 02:00:00:00:00:01 }")
+    assert netns.call(start().current, TEXT) == (TEXT, {})
+
+
 FAULTS = {
     "other key": "/^add element/s/6[.]7[.]8[.]9/9.8.7.6/",
     "other data": "/^add element/s/ : 908:706/ : 1:1/",
