@@ -1,7 +1,8 @@
-"""An hour of random faults while endpoints come and go: in the end all kernels are as desired, all hosts have one state, no
+"""Random faults while endpoints come and go: in the end all kernels are as desired, all hosts have one state, no
 address is lost, and a daemon that was there all the time has neither more memory nor more descriptors.
 
-MESHD_SOAK_S is how many seconds it goes on, MESHD_SEED chooses another run.
+MESHD_SOAK_S sets the duration in seconds: by default an hour under `make soak`, and otherwise a minute. MESHD_SEED
+chooses another run.
 """
 
 import json
@@ -25,7 +26,7 @@ from meshctl.lab.cluster import Lab
 from meshctl.lab.host import Host, wait_for
 from tests.lab.labtools import Attached, no_ping_is_lost
 
-SOAK_S = float(os.environ.get("MESHD_SOAK_S", "3600"))
+SOAK_S = float(os.environ.get("MESHD_SOAK_S", "3600" if os.environ.get("MESHD_SOAK") == "1" else "60"))
 SEED = int(os.environ.get("MESHD_SEED", "1"))
 HOSTS = 4
 NETWORKS = ("one", "two")
@@ -35,6 +36,7 @@ CALM_S = 3.0  # between two
 END_S = 120.0  # what is left over is released half a minute after it was found
 GROWTH_KIB = 8 * 1024
 DESCRIPTORS = 4
+SAMPLES_MIN = 8  # the second and the last quarter of the samples are compared
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(2 * SOAK_S + 900)]
 
@@ -181,7 +183,7 @@ def all_is_well(lab: Lab) -> None:
     wait_for("one state", END_S, lambda: len({host.status()["digest"] for host in lab.hosts}) == 1)
 
 
-def test_after_an_hour_of_faults_all_is_as_it_should_be(lab: Lab) -> None:
+def test_after_random_faults_all_is_as_it_should_be(lab: Lab) -> None:
     watcher, *victims = lab.hosts
     for network in NETWORKS:
         watcher.json("network", "create", network, "--ipv6")
@@ -196,7 +198,7 @@ def test_after_an_hour_of_faults_all_is_as_it_should_be(lab: Lab) -> None:
     with ThreadPoolExecutor() as pool:
         busy = [pool.submit(tenant.run) for tenant in tenants]
         try:
-            while time.monotonic() < end:
+            while time.monotonic() < end or len(samples) < SAMPLES_MIN:
                 fault = chance.choice(sorted(FAULTS))
                 with FAULTS[fault](chance.choice(victims)):  # type: ignore[operator]
                     time.sleep(chance.uniform(0, FAULT_S))
