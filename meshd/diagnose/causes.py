@@ -182,7 +182,7 @@ def _unseen_nat(place: Place, detail: str, address: str) -> Step:
     program = "ip6tables-legacy" if ":" in address else "iptables-legacy"
     hint = (
         f"delete the NAT rule (`{program} -t nat -S` lists legacy rules, and `nft list ruleset` all others); "
-        "if it is already gone, delete the entries that it left in conntrack"
+        "then, or if it is already gone, delete the entries that it left in conntrack"
     )
     return place.fault("nat", detail, hint=hint)
 

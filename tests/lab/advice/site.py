@@ -8,6 +8,9 @@ from contextlib import contextmanager
 from ipaddress import ip_interface
 
 from meshctl.lab import wires
+from tests.lab.advice.breakages import FLUSH_CONNTRACK
+
+NAT_RULE = re.compile(r"^(host\d): .*(-t|type) nat ", re.MULTILINE)
 
 SERVER = """
 import socket, sys
@@ -85,6 +88,9 @@ class Site:
             yield
         finally:
             self.run(case.undo, check=False)
+            # A translation outlives its rule for as long as packets use it, and would break later cases.
+            for host in {found[1] for found in NAT_RULE.finditer(case.script)}:
+                self.run(f"{host}: {FLUSH_CONNTRACK}", check=True)
             if case.stopped:
                 self.lab.host(case.stopped).start()
 

@@ -128,9 +128,11 @@ def attach_again(made, network, *flags):
 @pytest.mark.parametrize("widen", [True, False])
 def test_exhausted_ephemeral_ports_are_named(site, widen):
     narrow = sysctl("web", "net.ipv4.ip_local_port_range", "'20000 20003'", "'32768 60999'", "")
-    port = 70 + widen  # the other case leaves sockets in TIME_WAIT
+    # A probe that closes before the server does would keep one of the four ports in TIME_WAIT.
+    no_time_wait = sysctl("web", "net.ipv4.tcp_max_tw_buckets", 0, 4096, "")
+    port = 70 + widen  # the other case may leave sockets behind
     trace = f"web db --port {port}"
-    with site.serving("db", "", port), site.broken(narrow):
+    with site.serving("db", "", port), site.broken(narrow), site.broken(no_time_wait):
         with holding(site, "db", port, 4):
             assert not site.flows(trace)
             assert site.trace("web near --port 80")["ok"], "the ports are still free for other destinations"
