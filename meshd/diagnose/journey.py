@@ -13,6 +13,8 @@ outside.py and translated.py add the legs to addresses that are not endpoints.
 from collections.abc import Iterable, Iterator
 from ipaddress import ip_address, ip_network
 
+from msgspec.structs import replace
+
 from meshd import shell
 from meshd.diagnose import causes, ownrules
 from meshd.diagnose.causes import NOT_INPUT, NOT_OUTPUT, Place, Traffic
@@ -138,13 +140,13 @@ class Journey:
         """Yield the diagnosis steps for the whole way from the sending container to the receiving one."""
         path = self.path
         yield from self._out_of_container()
-        yield from causes.dropped(self.near, self.left, self.what, self.traffic)
+        yield from self._dropped_on_host(self.sender, self.left)
         sent = "port_in" in self.left.stages  # the container itself sent probes, not only the daemon
         if sent:
             yield from self._through_bridge(self.sender, self.left)
         if path.tunnelled:
             yield from self._through_tunnel()
-            yield from causes.dropped(self.far, self.came, self.what, self.traffic)
+            yield from self._dropped_on_host(self.receiver, self.came)
             if path.watched(self.sender) and path.told(self.receiver) and not path.watched(self.receiver):
                 yield last_seen(self.near, f"{self.far} delivered no packet trace", TRACE_AGAIN)
             if sent and f"port {self.receiver.id}" in self.there.devices:
@@ -154,6 +156,21 @@ class Journey:
         elif not path.routed and path.reply is not None and self.direction == "out":
             yield from self._onto_lan()
         yield from self._into_container()
+
+    def _dropped_on_host(self, end: End, seen: Seen) -> Iterator[Step]:
+        """Name the firewall rule that dropped the probes on ``end``'s host.
+
+        An overlapping route sends them to another interface, whose firewall rules may rightly drop them, as
+        Docker's do since version 28. The remedy is then the route's.
+        """
+        overlaps = self.path.of(end).overlaps if "routed" in seen.stages else ()
+        for drop in causes.dropped(Place(end.host_name), seen, self.what, self.traffic):
+            if overlaps:
+                yield replace(
+                    overlaps[0], detail=f"{drop.detail}; the likely cause is that {overlaps[0].detail}"
+                )
+            else:
+                yield drop
 
     def _onto_lan(self) -> Iterator[Step]:
         """Report where macvlan or ipvlan probes were last seen. They bypass the host's IP firewall hooks."""

@@ -112,6 +112,14 @@ BROKEN = {
 }  # fmt: skip
 
 
+@pytest.mark.parametrize(("stage", "blames_route"), [("routed", True), ("port_in", False)])
+def test_an_overlapping_route_is_the_cause_if_a_routed_probe_is_dropped(stage, blames_route):
+    overlap = Step("route", "wrong", "a route overlaps blue", "host1", "delete the route")
+    found = judge(broken({"overlaps": (overlap,), **seen(HERE, out_bare=Seen(frozenset({stage}), RULE))}))
+    assert RULE in found.verdict
+    assert (overlap.detail in found.verdict, overlap.remedy in found.remedy) == (blames_route, blames_route)
+
+
 @pytest.mark.parametrize("verdict", BROKEN)
 def test_what_is_wrong_is_named_with_a_remedy(verdict):
     found = judge(BROKEN[verdict])
