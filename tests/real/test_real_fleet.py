@@ -11,17 +11,11 @@ import subprocess
 import pytest
 import yaml
 from booted import ROOT, BootedLan, base
-from bootedmesh import NETWORK, NEXT, VERSION, ask, build, has_version, knows, pinged, wait_alive, wait_for
+from bootedmesh import NETWORK, NEXT, VERSION, ask, has_version, knows, pinged, wait_alive, wait_for
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(1800)]
 
 PLAYBOOK, CLOUD_INIT = ROOT / "configs/ansible.yml", ROOT / "configs/cloud-init.yml"
-
-
-@pytest.fixture(scope="module")
-def packages(tmp_path_factory):
-    folder = tmp_path_factory.mktemp("packages")
-    return {version: build(version, folder) for version in (VERSION, NEXT)}
 
 
 @pytest.fixture(scope="module")

@@ -5,7 +5,7 @@ import re
 
 import pytest
 from booted import BootedLan, wait_for
-from bootedmesh import NETWORK, UNIT_S, VERSION, build, form, knows, pinged, wait_alive, wait_ready
+from bootedmesh import NETWORK, UNIT_S, VERSION, form, knows, pinged, wait_alive, wait_ready
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 
@@ -22,10 +22,10 @@ time.time = lambda: time.time_ns() / 1e9
 
 
 @pytest.fixture(scope="module")
-def lan(tmp_path_factory):
+def lan(packages):
     made = BootedLan(2)
     try:
-        form(made, build(VERSION, tmp_path_factory.mktemp("deb")))
+        form(made, packages[VERSION])
         wait_for("the network", lambda: knows(made.hosts[1], NETWORK), UNIT_S)
         yield made
     finally:

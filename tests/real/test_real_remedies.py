@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 from booted import ROOT, BootedHost, BootedLan, wait_for
-from bootedmesh import NETWORK, UNIT_S, VERSION, Container, ask, build, form, knows, state_of, wait_ready
+from bootedmesh import NETWORK, UNIT_S, VERSION, Container, ask, form, knows, state_of, wait_ready
 
 from meshd.config import Settings
 from meshd.hosts.duplicate_id import reset_instructions
@@ -17,10 +17,10 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 
 
 @pytest.fixture(scope="module")
-def lan(tmp_path_factory: pytest.TempPathFactory) -> Iterator[BootedLan]:
+def lan(packages) -> Iterator[BootedLan]:
     made = BootedLan(2)
     try:
-        form(made, build(VERSION, tmp_path_factory.mktemp("deb")))
+        form(made, packages[VERSION])
         yield made
     finally:
         made.remove()
