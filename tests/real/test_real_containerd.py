@@ -34,7 +34,11 @@ def containerd(lab: Lab, image: Image, tmp_path_factory: pytest.TempPathFactory)
 def peer(lab: Lab, containerd: Containerd) -> Iterator[dict[str, Any]]:
     """A process's namespace on the other host, attached by hand."""
     host, ns = lab.hosts[1], lab.container("peer")
-    yield {"ns": ns, **host.json("attach", NETWORK, "--netns", f"/run/netns/{ns}", "--name", "peer")}
+    yield {
+        "ns": ns,
+        "lab_host": host,
+        **host.json("attach", NETWORK, "--netns", f"/run/netns/{ns}", "--name", "peer"),
+    }
     host.json("detach", NETWORK, "--netns", f"/run/netns/{ns}")
 
 
@@ -122,6 +126,7 @@ def test_ctr_kill_detaches(containerd: Containerd, peer: dict[str, Any]) -> None
         wait_for("it is attached", 30.0, lambda: len(containerd.place.endpoints(NETWORK)) == 1)
         (endpoint,) = containerd.place.endpoints(NETWORK)
         assert (endpoint["runtime"], endpoint["runtime_id"]) == ("cni", "default-web")
+        peer["lab_host"].wait_rows(endpoint["mac"])
         assert ping(peer["ns"], v4(endpoint)).lost == 0
         wait_for("it runs", 30.0, lambda: "RUNNING" in containerd.ctr("tasks", "ls").stdout)
         containerd.ctr("tasks", "kill", "-s", "SIGKILL", "web")
@@ -138,6 +143,7 @@ def test_a_pod_is_run_stopped_and_removed(containerd: Containerd, peer: dict[str
         assert endpoint["runtime_id"] == pod.id
         assert endpoint["published"] == ["8090:80/tcp"]
         assert pod.ip() == v4(endpoint)
+        peer["lab_host"].wait_rows(endpoint["mac"])
         assert ping(peer["ns"], v4(endpoint)).lost == 0
         pod.stop()
         assert containerd.place.endpoints(NETWORK) == []
@@ -227,6 +233,7 @@ def test_a_pod_lives_through_meshds_death(containerd: Containerd, peer: dict[str
     pod = Pod(containerd, "lasting")
     try:
         (endpoint,) = containerd.place.endpoints(NETWORK)
+        peer["lab_host"].wait_rows(endpoint["mac"])
         containerd.place.host.kill()
         assert ping(peer["ns"], v4(endpoint), count=20).lost == 0
         containerd.place.host.start()

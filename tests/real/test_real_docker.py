@@ -123,7 +123,7 @@ def test_containers_of_three_engines_and_a_process_meet(
     assert one.endpoints() == []
     one.well("start", "c1")
     assert one.ip("c1", blue) != first  # the address rests
-    one.host.wait_rows(macs[1])
+    two.host.wait_rows(one.networks("c1")[blue]["MacAddress"])
     assert one.pings("c1", two.ip("c2", blue))
     for engine, name in zip(engines, ("c1", "c2", "c3"), strict=True):
         engine.well("rm", "-f", name)

@@ -176,6 +176,8 @@ def test_a_cni_runtime_checks_and_deletes_adopted_containers_and_adds_new_ones(a
     def add(name: str, ns: str = "", **wanted: object) -> Attached:
         ns = ns or accident.lab.container(name)
         result = runtime.add(name, f"/run/netns/{ns}", **wanted)
+        if far.host is not host:  # ADD returns before other hosts have programmed the endpoint
+            far.host.wait_rows(next(each["mac"] for each in result["interfaces"] if each.get("sandbox")))
         return Attached(host, ns, {"name": name, "ips": [each["address"] for each in result["ips"]]})
 
     accident.back_up()

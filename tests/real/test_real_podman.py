@@ -31,7 +31,11 @@ def podman(lab: Lab, image: Image) -> Iterator[Podman]:
 @pytest.fixture(scope="module")
 def peer(lab: Lab, podman: Podman) -> Iterator[dict[str, Any]]:
     host, ns = lab.hosts[1], lab.container("podpeer")
-    yield {"ns": ns, **host.json("attach", NETWORK, "--netns", f"/run/netns/{ns}", "--name", "peer")}
+    yield {
+        "ns": ns,
+        "lab_host": host,
+        **host.json("attach", NETWORK, "--netns", f"/run/netns/{ns}", "--name", "peer"),
+    }
     host.json("detach", NETWORK, "--netns", f"/run/netns/{ns}")
 
 
@@ -90,6 +94,7 @@ def test_podmans_flags_reach_the_endpoint_and_networks_come_and_go(
         assert "data" in endpoint["aliases"]
         assert endpoint["published"] == ["8095:80/tcp"]
         assert json.loads(podman.run("inspect", "db").stdout)[0]["Id"] == endpoint["runtime_id"]
+        peer["lab_host"].wait_rows(endpoint["mac"])
         assert ping(peer["ns"], ip).lost == 0
     finally:
         podman.run("rm", "-f", "-t", "0", "db")
@@ -133,6 +138,7 @@ def test_a_running_container_leaves_a_network_and_comes_back_with_its_port(
         podman.run("network", "connect", NETWORK, "db")
         (again,) = podman.place.endpoints(NETWORK)
         assert again["published"] == ["8096:80/tcp"]
+        peer["lab_host"].wait_rows(again["mac"])
         assert ping(peer["ns"], v4(again)).lost == 0
         assert fetched(podman, 8096) == "served\n"
         taken = podman.run("run", "--rm", "--network", NETWORK, "-p", "8096:80", NAME, *SERVE, check=False)
