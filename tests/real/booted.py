@@ -165,6 +165,10 @@ class BootedHost:
         path.write_text(text)
         path.chmod(mode)
 
+    def path(self, place: str) -> str:
+        """Return the path by which this machine opens a file of the running host, also below /run and /proc."""
+        return f"/proc/{self._init}/root{place}"
+
     def put(self, file: Path, place: str) -> None:
         """Copy a file of this machine to ``place`` on the host."""
         shutil.copy(file, self.root / place.lstrip("/"))

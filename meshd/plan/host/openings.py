@@ -22,6 +22,7 @@ COMMENT = re.compile(rf"{names.MARK}(-\d+)?: (open_forward|queries)")
 """Matches the comments of the rules of all meshd clusters on this host."""
 
 BRIDGES = f"{names.BRIDGE}*"  # also covers the devices of --host-access
+_DOCKER_BRIDGE = re.compile("docker0|docker_gwbridge|br-[0-9a-f]{12}")
 _ACCEPT: Part = {"accept": None}
 _DROP: Part = {"drop": None}
 
@@ -49,7 +50,7 @@ def comment(hook: Hook, table: str) -> str:
     return f"{table}: open_forward" if hook == "forward" else f"{names.MARK}: queries"
 
 
-def plan(base: Mapping[str, Any], rules: Rules, devices: Iterable[str]) -> Plan:
+def plan(base: Mapping[str, Any], rules: Rules, devices: Sequence[str]) -> Plan:
     """Return the rules that lift a base chain's default drop. ``devices`` names the host's interfaces."""
     theirs = {chain: [rule for rule in own if not is_meshds(rule)] for chain, own in rules.items()}
     places = defaultdrop.places(base, theirs)
@@ -58,7 +59,7 @@ def plan(base: Mapping[str, Any], rules: Rules, devices: Iterable[str]) -> Plan:
     elif shared := [place.chain for place in places if place.shared]:
         return Plan([], "" if _forwards_bridges(base, theirs) else shared[0])
     else:
-        exceptions = [*_docker_bridges(theirs.get(base["name"], ())), *_lookalikes(devices)]
+        exceptions = [*_docker_bridges(theirs.get(base["name"], ()), devices), *_lookalikes(devices)]
         accepts = [[_interface(way, BRIDGES), _ACCEPT] for way in ("iifname", "oifname")]
     return Plan([each for place in places for each in _at(place, exceptions, accepts)])
 
@@ -106,16 +107,17 @@ def _queries(table_family: str) -> Iterator[list[Part]]:
             yield [_interface("iifname", BRIDGES), destination, _ACCEPT]
 
 
-def _docker_bridges(forward: Sequence[Rule]) -> Iterator[list[Part]]:
+def _docker_bridges(forward: Sequence[Rule], devices: Iterable[str]) -> list[list[Part]]:
     """Keep the default drop for packets to Docker's bridges.
 
-    Up to Docker 27, nothing else protects the ports that its containers do not publish. Those versions have a
-    rule ``-o BRIDGE -j DOCKER`` for each bridge.
+    Up to Docker 27, nothing else protects the ports that its containers do not publish, and IPv6 has no rules
+    of Docker's at all. A bridge with a name of the operator's choice is known by ``-o BRIDGE -j DOCKER``.
     """
-    for rule in forward:
-        parts = verdicts.significant(rule)
+    bridges = set(filter(_DOCKER_BRIDGE.fullmatch, devices))
+    for parts in map(verdicts.significant, forward):
         if parts[1:] == [{"jump": {"target": "DOCKER"}}] and verdicts.tested(parts[0]) == "meta oifname":
-            yield [_interface("iifname", BRIDGES), parts[0], _DROP]
+            bridges.add(str(parts[0]["match"]["right"]))
+    return [[_interface("iifname", BRIDGES), _interface("oifname", name), _DROP] for name in sorted(bridges)]
 
 
 def _lookalikes(devices: Iterable[str]) -> Iterator[list[Part]]:

@@ -138,7 +138,7 @@ def test_the_rules_of_earlier_versions_are_removed_but_not_the_operators_own(hos
 
 
 def test_dockers_bridges_and_devices_named_like_ours_keep_the_default_drop(host):
-    ip_batch(host, *(f"link add {name} type bridge" for name in ("modem0", "mo01234567", "moresolved")))
+    ip_batch(host, *(f"link add {name} type bridge" for name in ("modem0", "mo01234567", "moresolved", "br-lan", "br-0123456789ab")))
     host.run(
         "sh",
         "-ec",
@@ -147,6 +147,7 @@ def test_dockers_bridges_and_devices_named_like_ours_keep_the_default_drop(host)
     ensure(host)
     listed = host.run("iptables-nft", "-S", "FORWARD").stdout
     assert re.findall(r"-A FORWARD (.*) -m comment .* -j (\w+)", listed) == [
+        ("-i mo+ -o br-0123456789ab", "DROP"),
         ("-i mo+ -o br-1", "DROP"),
         ("-i modem0 ! -o mo+", "DROP"),
         ("! -i mo+ -o modem0", "DROP"),
