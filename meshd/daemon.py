@@ -180,6 +180,8 @@ async def _serve(cluster: Cluster, facts: HostFacts, passed: PassedSockets, watc
             for undo in cluster.hooks.on_leave:
                 await undo()
             await cluster.reconciler.remove_rulesets()
+        else:
+            await cluster.reconciler.release_forwarding()
         nursery.cancel_scope.cancel()
 
 

@@ -38,19 +38,20 @@ class FakeTables:
 
 
 class FakeOpenings:
-    """``wanted`` is the latest wish for forward chains. The next repair reports the ``edits``."""
+    """``wanted`` is the latest wish for forward chains. The next call of ``ensure`` reports the ``edits``."""
 
     def __init__(self):
-        self.wanted, self.edits, self.blocked, self.repairs = None, [], {"forward": {}}, 0
+        self.wanted, self.edits, self.blocked = None, [], {"forward": {}}
 
     def ensure(self, hook, *, wanted):
-        self.wanted = wanted
-        return []
-
-    def repair(self):
-        self.repairs += 1
-        edits, self.edits = self.edits, []
+        self.wanted, edits, self.edits = wanted, self.edits, []
         return edits
+
+    def repair_queries(self):
+        pass
+
+    def unfiltered_bridges(self):
+        return set()
 
     def findings(self):
         return [], []
@@ -69,7 +70,7 @@ class FakeTransit:
     def is_outdated(self):
         return self.limited != {version for version, value in self.switches.items() if value == 2}
 
-    def repair(self):
+    def repair(self, internal=None):
         self.limited = {version for version, value in self.switches.items() if value == 2}
         return []
 

@@ -7,6 +7,8 @@ in the namespace in which the object was created.
 from collections.abc import Callable, Iterable, Mapping, Sequence, Set
 from typing import Self
 
+import msgspec
+
 from meshd.config import VXLAN_PORT
 from meshd.kernel import actual, failures
 from meshd.kernel.apply import Applier, Failures
@@ -230,7 +232,8 @@ class Namespace:
 
     def forwarding(self) -> Forwarding:
         """Read the IP forwarding and router advertisement settings. Raises KernelError."""
-        return forwarding.read_forwarding(self._netlink)
+        found = forwarding.read_forwarding(self._netlink)
+        return msgspec.structs.replace(found, limited=frozenset(self.transit.limited))
 
     def offload(self, names: Iterable[str]) -> list[offload.Device]:
         """Read the checksum offload features of these devices, omitting any without ethtool support."""

@@ -27,7 +27,8 @@ class Passage:
     def __init__(self, openings: Openings, transit: Transit) -> None:
         self._openings = openings
         self._transit = transit
-        self._accepting: bool | None = None
+        self._in_use = False  # whether this host has any of meshd's bridges
+        self._may_open = False  # the setting open_forward
         # The IP versions for which forwarding has been turned on, if it was off. That is done only once, so
         # that the operator can turn it off. An alarm then says so.
         self._enabled: set[int] = set()
@@ -43,25 +44,26 @@ class Passage:
         if view.enable_forwarding and len(self._enabled) < 2:
             versions = {6 if ":" in subnet.cidr else 4 for each in networks for subnet in each.subnets}
             for version in versions - self._enabled:
-                self._enabled.add(version)
                 try:
                     self._transit.enable(version)
+                    self._enabled.add(version)
                 except KernelError as error:
-                    log.warning("IP forwarding stays off", error=error.what)
-        if (accepting := in_use and view.open_forward) != self._accepting:
-            self._accepting = accepting
-            with self._attempt():
-                self._note(self._openings.ensure("forward", wanted=accepting))
+                    log.warning("IP forwarding stays off", error=error.what, seldom=True)
+        if (in_use, view.open_forward) != (self._in_use, self._may_open):
+            self._in_use, self._may_open = in_use, view.open_forward
+            self.repair()
 
     def repair(self) -> list[Named]:
         """Follow other programs' changes, and return the rules that one of them had removed."""
-        self.failed, repaired = False, []
+        self.failed, repaired, internal = False, [], None
         with self._attempt():
-            repaired += self._transit.repair()
-        with self._attempt():
-            edits = self._openings.repair()
+            edits = self._openings.ensure("forward", wanted=self._in_use and self._may_open)
             self._note(edits)
             repaired += [named(chain) for chain, what in edits if what == "restored"]
+            internal = self._openings.unfiltered_bridges() if self._in_use else set()
+            self._openings.repair_queries()
+        with self._attempt():
+            repaired += self._transit.repair(internal)
         if repaired:
             self._reports.append(reports.ExtrasRepaired(repaired))
         return repaired
@@ -71,6 +73,12 @@ class Passage:
         for missing, stale in (self._transit.findings(), self._openings.findings()):
             found["missing"] += missing
             found["stale"] += stale
+
+    def release(self) -> None:
+        """Stop limiting the host's forwarding, which would get in other programs' way without the daemon."""
+        if self._transit.limited:
+            with self._attempt():
+                self._transit.remove()
 
     def remove(self) -> None:
         """Undo everything, after this host has left the cluster. Raises KernelError."""

@@ -32,6 +32,7 @@ from meshd.plan.changes.rowevents import EntryEvent, RowKey
 from meshd.plan.desired import BRIDGED_DRIVERS, desired_parts
 from meshd.plan.elements import Element, Usage
 from meshd.plan.firewall import render
+from meshd.plan.host import openings
 from meshd.plan.objects import Finding, NeighKey
 from meshd.plan.rulesets import Ruleset
 from meshd.plan.tunnel import Tunnel
@@ -55,6 +56,7 @@ DELETIONS_ASKED_S = 1.0
 # While the host forwards only meshd's packets: how often to check whether another program has turned
 # forwarding on too. The kernel does not always send an event for that.
 SWITCH_READ_S = 1.0
+TEND_REST_MAX_S = 5.0  # the longest pause between two checks of other firewalls, if those are slow to read
 
 T = TypeVar("T")
 Args = TypeVarTuple("Args")
@@ -162,6 +164,15 @@ class Reconciler:
         for tables in self._rulesets.release():
             await self.in_kernel_thread(tables.remove)
         await self.in_kernel_thread(self._passage.remove)
+
+    async def release_forwarding(self) -> None:
+        """Before the daemon exits, turn off the forwarding that it turned on, unless a network needs it."""
+
+        def work() -> None:
+            if not self._cache.have.firewall:
+                self._passage.release()
+
+        await self.in_kernel_thread(work)
 
     async def start(self) -> None:
         """Read the kernel, adopt existing objects and add missing ones, but delete nothing.
@@ -501,7 +512,7 @@ class Reconciler:
 
         await self.in_kernel_thread(work)
         took = trio.current_time() - now
-        rest = SWITCH_READ_S if self._passage.failed else min(COMPARE_REST * took, SWITCH_READ_S)
+        rest = SWITCH_READ_S if self._passage.failed else min(COMPARE_REST * took, TEND_REST_MAX_S)
         self._tend_rested = now + took + rest
         self._tend_at = max(self._tend_at, self._tend_rested)
         self._try_refused_again()
@@ -650,8 +661,8 @@ def _about_fdb(found: Iterable[Finding]) -> bool:
 
 
 def _changes_host(event: KernelEvent) -> bool:
-    """Return whether another program has changed its firewall or one of its devices."""
-    others_device = event.what == "link" and not names.is_ours(event.name)
+    """Return whether another program has changed its firewall or a device that meshd's rules there name."""
+    others_device = event.what == "link" and openings.needs_exception(event.name)
     return not event.mine and (others_device or event.what == "other firewall")
 
 

@@ -169,6 +169,14 @@ def test_firewalld_that_does_not_own_its_table_needs_no_command(site: Site) -> N
     site.system.sh("firewall-cmd --reload")
     all_works(site)
 
+    site.system.sh(f"""
+        policy="firewall-cmd --permanent --policy site"
+        firewall-cmd --permanent --new-policy site; $policy --add-ingress-zone ANY; $policy --add-egress-zone ANY
+        $policy --add-rich-rule "rule family=ipv4 destination address={LAN_V4} reject"; firewall-cmd --reload
+    """)  # fmt: skip
+    wait_for("an empty diff", lambda: site.host.get("diff")["in_sync"], NOTICED_S)
+    assert gets_out(site) == [False, True] * 2
+
 
 @pytest.mark.remedy("names")
 def test_ufw_needs_no_command_unless_meshd_may_not_add_rules(site: Site) -> None:
@@ -176,6 +184,12 @@ def test_ufw_needs_no_command_unless_meshd_may_not_add_rules(site: Site) -> None
     all_works(site)
     site.system.sh("ufw reload")
     all_works(site)
+
+    (subnet, _) = site.host.get("networks", "blue")["subnets"]
+    site.system.sh(f"ufw deny from {subnet}")
+    follow_advice(site, "names")
+    all_works(site)
+    site.system.sh(f"ufw delete deny from {subnet}; ufw delete allow in on mo+ to 169.254.53.53")
 
     site.host.configure(firewall={"open_forward": False})
     site.host.json("reload")

@@ -14,7 +14,8 @@ from meshd.plan.host.remedies import SERVERS
 from meshd.plan.names import BRIDGE, NAME_PORT
 from meshd.plan.objects import Chain
 
-OWNED = "the chain drops containers' outbound traffic, and only the program that owns its table can edit it"
+DROPS_OUTBOUND = "the chain drops containers' outbound traffic"
+OWNED = f"{DROPS_OUTBOUND}, and only the program that owns its table can edit it"
 LEGACY = (
     "that chain drops traffic forwarded for meshd's networks, and meshd does not modify tables of that type"
 )
@@ -22,12 +23,15 @@ DROPS_QUERIES = "drops containers' DNS queries to this host"
 
 
 def of_forwarding(firewalls: foreign.Firewalls) -> dict[Chain, KernelError]:
-    """Return the forward chains that meshd cannot edit, and that drop its packets. Raises KernelError."""
+    """Return the forward chains that drop meshd's packets and that it cannot open. Raises KernelError."""
     found = {}
     for table, bases in firewalls.on("forward").items():
-        for base in bases if table.is_owned else ():
-            if (verdict := _outbound_drop(table, base)) is not None:
-                found[foreign.chain_of(base)] = _owned(base, verdict)
+        for base in bases:
+            # Elsewhere meshd has lifted the default drop, but firewalld has more for zones with sources.
+            judged = table.is_owned or base["table"] == remedies.FIREWALLD
+            verdict = _outbound_drop(table, base) if judged else None
+            if verdict is not None and (table.is_owned or _is_zone_target(verdict)):
+                found[foreign.chain_of(base)] = _closed(table, base, verdict)
     for closed in legacy.closed_forward():
         chain = Chain(closed.command, legacy.TABLE, "FORWARD")
         found[chain] = KernelError(LEGACY, remedy=remedies.iptables_accept_forwarded(*closed))
@@ -103,11 +107,18 @@ def _outbound_drop(table: foreign.Table, base: dict[str, Any]) -> verdicts.Verdi
     return None
 
 
-def _owned(base: dict[str, Any], verdict: verdicts.Verdict) -> KernelError:
+def _is_zone_target(verdict: verdicts.Verdict) -> bool:
+    """Return whether firewalld 2 refused a packet for the zone that its source address is in."""
+    rule = verdict.rule
+    return rule is not None and rule["chain"] == "filter_FORWARD_POLICIES" and verdicts.tests_source(rule)
+
+
+def _closed(table: foreign.Table, base: dict[str, Any], verdict: verdicts.Verdict) -> KernelError:
+    what = OWNED if table.is_owned else DROPS_OUTBOUND
     if base["table"] == remedies.FIREWALLD:
         outranked = verdict.rule is not None and verdicts.tests_source(verdict.rule)
-        return KernelError(OWNED, errno=errno.EPERM, remedy=remedies.trust_bridges(outranked=outranked))
-    return KernelError(f"{OWNED}; let that program forward packets from {BRIDGE}*", errno=errno.EPERM)
+        return KernelError(what, errno=errno.EPERM, remedy=remedies.trust_bridges(outranked=outranked))
+    return KernelError(f"{what}; let that program forward packets from {BRIDGE}*", errno=errno.EPERM)
 
 
 def _query_drop(

@@ -4,27 +4,24 @@ import contextlib
 import errno
 import functools
 import ipaddress
-import re
 import socket
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
 from meshd.errors import KernelError
 from meshd.kernel import failures
-from meshd.kernel.firewall import nftelements, nfttool
+from meshd.kernel.firewall import extensions, nftelements, nfttool
 from meshd.kernel.firewall.nftsocket import NFT_MSG_GETTABLE, NFTA_TABLE_NAME
 from meshd.kernel.netlink import frames, netlink
 from meshd.kernel.netlink.own_events import OwnEvents
 from meshd.kernel.rows import addresses
 from meshd.plan import names
-from meshd.plan.host import openings
 from meshd.plan.host.verdicts import Packet
 from meshd.plan.objects import Chain
 
 NFT_MSG_NEWRULE, NFT_MSG_GETRULE = 6, 7
 NFTA_TABLE_OWNER, NFTA_RULE_TABLE, NFTA_RULE_HANDLE, NFTA_RULE_EXPRESSIONS = 7, 1, 3, 4
 
-_BRIDGE_PATTERN = re.compile(r"m[ox]\*")  # earlier versions also had rules for devices named mx*
 _ABOUT = "reading other tables' chains"
 
 
@@ -32,9 +29,12 @@ def listing(echoes: OwnEvents, kind: str, *what: str) -> list[dict[str, Any]]:
     """Run ``nft list WHAT`` and return the objects of one kind, "chain" or "rule". Raises KernelError."""
     try:
         output = nfttool.run(echoes, ["-j", "-a", "-t", "list", *what], about=_ABOUT)
-        return [item[kind] for item in nfttool.listed(output) if kind in item]
+        found = [item[kind] for item in nfttool.listed(output) if kind in item]
     except ValueError as error:
         raise KernelError(_ABOUT, errno=errno.EBADMSG, words=f"not JSON: {error}") from None
+    for rule in found if kind == "rule" else ():  # nft prints a statement that has no JSON form as text
+        rule["expr"] = [part if isinstance(part, dict) else {"text": part} for part in rule.get("expr", ())]
+    return found
 
 
 def _rules_of(echoes: OwnEvents, family: str, table: str) -> list[dict[str, Any]]:
@@ -67,7 +67,7 @@ class Table:
         # nft 1.0.6 cannot list a whole table that is locked, so each chain is read when its rules are needed.
         if not self.is_owned:
             rules = _rules_of(echoes, family, name)
-            self._restore_comments(rules)
+            self._resolve_extensions(rules)
             for rule in rules:
                 self.chains.setdefault(rule["chain"], []).append(rule)
 
@@ -82,28 +82,17 @@ class Table:
                 self.chains[chain] = listing(self._echoes, "rule", "chain", *self._place, chain)
         return self.chains.get(chain, [])
 
-    def _restore_comments(self, rules: list[dict[str, Any]]) -> None:
-        """Fill in the comments of meshd's rules that went through iptables-save and iptables-restore.
-
-        Such a comment has become an iptables extension, whose text nft does not show.
-        """
-        unclear = {
-            rule["handle"]: rule
-            for rule in rules
-            if any("xt" in part for part in rule["expr"]) and _BRIDGE_PATTERN.search(str(rule["expr"]))
-        }
-        if not unclear:
+    def _resolve_extensions(self, rules: list[dict[str, Any]]) -> None:
+        if not (unclear := {rule["handle"]: rule for rule in rules if extensions.are_in(rule)}):
             return
         family, name = self._place
         request = nftelements.request(NFT_MSG_GETRULE, family, frames.string(NFTA_RULE_TABLE, name))
         with _netfilter() as link:
             chunks = link.dump(request)
-        for _, said in frames.parse(
-            chunks, nftelements.SUBSYSTEM << 8 | NFT_MSG_NEWRULE, nftelements.NFGENMSG
-        ):
+        kind = nftelements.SUBSYSTEM << 8 | NFT_MSG_NEWRULE
+        for _, said in frames.parse(chunks, kind, nftelements.NFGENMSG):
             if rule := unclear.get(int.from_bytes(said[NFTA_RULE_HANDLE])):
-                texts = said[NFTA_RULE_EXPRESSIONS].decode("latin-1").split("\0")
-                rule["comment"] = next(filter(openings.COMMENT.fullmatch, texts), "")
+                extensions.resolve(rule, said.get(NFTA_RULE_EXPRESSIONS, b""))
 
 
 class Firewalls:

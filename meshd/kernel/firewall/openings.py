@@ -99,9 +99,17 @@ class Openings:
         self._opened = {each.chain for each in differences if each.want and each.chain not in refused}
         return edits
 
-    def repair(self) -> list[Edit]:
-        """Follow other programs' changes, on the hooks that ``ensure`` has handled. Raises KernelError."""
-        return [edit for hook, wanted in self._wanted.items() for edit in self.ensure(hook, wanted=wanted)]
+    def repair_queries(self) -> None:
+        """Repeat the latest call of ``ensure`` for the input hook, if there was one. Raises KernelError."""
+        if "input" in self._wanted:
+            self.ensure("input", wanted=self._wanted["input"])
+
+    def unfiltered_bridges(self) -> set[str]:
+        """Return the internal networks' bridges that Docker isolates only for IPv4. Raises KernelError."""
+        isolated: dict[str, set[str]] = {"ip": set(), "ip6": set(), "inet": set()}
+        for table, (base, *_) in self.firewalls().on("forward").items():
+            isolated[base["family"]] |= openings.docker_internal(table.chains)
+        return isolated["ip"] - isolated["ip6"]
 
     def findings(self) -> tuple[list[Finding], list[Finding]]:
         """Return two lists for ``meshctl diff``: the missing and the unwanted rules in forward chains.

@@ -25,8 +25,10 @@ class Transit:
 
     def __init__(self, link: Netlink, firewall: Firewall) -> None:
         self._link = link
+        self._firewall = firewall
         self._guard = Guard()
         self._tables = RulesetTables(self._guard, firewall)
+        self._internal: Set[str] = frozenset()
         self.limited: Set[int] = frozenset()  # the IP versions that the table limits
 
     def enable(self, version: int) -> None:
@@ -34,12 +36,12 @@ class Transit:
         if _read(version, "all", "forwarding") != 0:
             return
         routers = _routers(version, _devices())
-        self._limit({*_for_meshd(), version})  # first, so that the host never forwards without the table
+        self._limit({*self._versions(), version})  # first, so that the host never forwards without the table
         try:
             with failures.converted(f"turning on IPv{version} forwarding"):
                 self._switch_on(version, routers)
         finally:
-            self._limit(_for_meshd())
+            self._limit(self._versions())
 
     def _switch_on(self, version: int, routers: Iterable[str]) -> None:
         if version == 6:
@@ -52,14 +54,15 @@ class Transit:
 
     def is_outdated(self) -> bool:
         """Return whether another program has taken over a forwarding switch. This does not block."""
-        return _for_meshd() != self.limited
+        return self._versions() != self.limited
 
-    def repair(self) -> list[Named]:
+    def repair(self, internal: Set[str] | None = None) -> list[Named]:
         """Update the table to match the switches, and return what another program had changed in it.
 
-        Raises KernelError.
+        ``internal``, if given, names Docker's bridges that containers must not reach. Raises KernelError.
         """
-        self._limit(_for_meshd())
+        self._internal = self._internal if internal is None else internal
+        self._limit(self._versions())
         return self._tables.repair(deletions=True)
 
     def findings(self) -> tuple[list[Finding], list[Finding]]:
@@ -68,25 +71,37 @@ class Transit:
 
     def remove(self) -> None:
         """Turn off the forwarding that meshd has turned on, and delete the table. Raises KernelError."""
+        guards = [name for name, _ in self._firewall.socket.tables() if name.endswith(f"_{self._guard.name}")]
+        shared = sum(map(names.is_our_table, guards)) > 1  # another cluster on this host forwards too
         with failures.converted("turning off forwarding"):
-            for version in _for_meshd():
+            for version in () if shared else self._versions():
                 routers, redirects = _routers(version, _devices()), _read(version, "all", "accept_redirects")
                 _write(version, "all", "forwarding", 0)
                 _write(version, "all", "accept_redirects", redirects or 0)  # IPv4's switch also sets this
                 for name in routers:
                     _write(version, name, DEVICE_SWITCH[version], 1)
+        self._internal = frozenset()
         self._limit(frozenset())
 
+    def _versions(self) -> frozenset[int]:
+        """Return the IP versions that the table has to limit.
+
+        If somebody turns meshd's forwarding off, the table stays, so that it is safe to turn on again.
+        """
+        values = {version: _read(version, "all", "forwarding") for version in (4, 6)}
+        return frozenset(
+            version
+            for version, value in values.items()
+            if value == FOR_MESHD or (value == 0 and version in self.limited)
+        )
+
     def _limit(self, versions: Set[int]) -> None:
-        devices = _devices() if versions else []
-        self._guard.limit({version: _routers(version, devices) for version in versions}, devices)
+        devices = _devices() if versions or self._internal else []
+        self._guard.limit(
+            {version: _routers(version, devices) for version in versions}, devices, self._internal
+        )
         self._tables.change(self._guard.take_changes())
         self.limited = versions
-
-
-def _for_meshd() -> frozenset[int]:
-    """Return the IP versions that are forwarded only because of meshd."""
-    return frozenset(version for version in (4, 6) if _read(version, "all", "forwarding") == FOR_MESHD)
 
 
 def _devices() -> list[str]:

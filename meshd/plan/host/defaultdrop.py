@@ -34,7 +34,8 @@ def places(base: Mapping[str, Any], rules: Rules) -> list[Place]:
         return []
     chain, index = found
     if base["table"] == FIREWALLD:
-        return [*_zone_targets(rules, chain, index), _place(rules, chain, index)]
+        zones = _zone_chains(rules, chain) if base["hook"] == "forward" else ()
+        return [*zones, *_zone_targets(rules, chain, index), _place(rules, chain, index)]
     return [_place(rules, chain, index)._replace(shared=_is_shared(rules, chain, base["name"]))]
 
 
@@ -44,19 +45,23 @@ def _find(rules: Rules, chain: str, ends_in_drop: bool, jumps: int) -> tuple[str
     ``ends_in_drop`` says whether a packet that reaches the end of ``chain`` is dropped.
     """
     own = rules.get(chain, ())
-    end = next((index for index, rule in enumerate(own) if _refuses_all(rule)), len(own))
+    refusals = ((index, _refusal(rules, rule, jumps)) for index, rule in enumerate(own))
+    end, refusal = next((each for each in refusals if each[1]), (len(own), ""))
     deciding = [index for index, rule in enumerate(own) if not _is_inert(rules, rule, jumps)]
-    if end == 0 and len(deciding) > 1:
+    if (end, refusal) == (0, "drop") and len(deciding) > 1:
         return None  # a drop in front of all other rules is an emergency stop, not a default
     for last in [index for index in deciding if index < end][-1:] if jumps else ():
-        parts = verdicts.significant(own[last])
-        if len(parts) == 1 and (target := _target(parts[0])) and target != DOCKER_USER:
-            inner = _find(rules, target, ends_in_drop and "goto" in parts[0], jumps - 1)
-            if inner == (target, 0):
-                return chain, _start(rules, chain, last)
-            if inner is not None:
-                return inner
-    return (chain, _start(rules, chain, end)) if ends_in_drop or end < len(own) else None
+        action = _unconditional(own[last])
+        target, falls_through = _target(action), ends_in_drop and "goto" in action
+        inner = _find(rules, target, falls_through, jumps - 1) if target else None
+        if inner is not None and not _is_explicit(rules, target):
+            return inner
+    return (chain, _start(rules, chain, end)) if ends_in_drop or refusal else None
+
+
+def _is_explicit(rules: Rules, chain: str) -> bool:
+    """Return whether a chain's final drop is a decision: it ends a list of packets that may return."""
+    return chain == DOCKER_USER or any(map(_returns, rules.get(chain, ())))
 
 
 def _start(rules: Rules, chain: str, end: int) -> int:
@@ -70,6 +75,18 @@ def _start(rules: Rules, chain: str, end: int) -> int:
         elif not inert:
             break
     return start
+
+
+def _zone_chains(rules: Rules, default_zone: str) -> Iterator[Place]:
+    """Yield the default drops of the other zones of firewalld 1, each of which ends its zone's chain.
+
+    The zone ``block`` and those that drop silently are left out, because operators put banned sources there.
+    """
+    zones = {target: None for rule in rules.get("filter_FORWARD_ZONES", ()) for target in _targets(rule)}
+    for zone in zones:
+        own = rules.get(zone, ())
+        if zone not in (default_zone, "filter_FWD_block") and own and "reject" in _unconditional(own[-1]):
+            yield _place(rules, zone, _start(rules, zone, len(own) - 1))
 
 
 def _zone_targets(rules: Rules, chain: str, end: int) -> Iterator[Place]:
@@ -99,16 +116,37 @@ def _is_shared(rules: Rules, chain: str, base: str) -> bool:
     return False
 
 
-def _refuses_all(rule: Rule) -> bool:
-    parts = verdicts.significant(rule)
-    return len(parts) == 1 and verdicts.is_refusal(parts[0])
+def _unconditional(rule: Rule) -> Part:
+    """Return the action of a rule that applies to every new connection from a container, or {}."""
+    *conditions, last = verdicts.significant(rule) or [{}]
+    return last if all(map(_is_general, conditions)) else {}
+
+
+def _is_general(part: Part) -> bool:
+    tested = verdicts.tested(part)
+    if tested == "meta iifname":
+        return bool(part["match"]["op"] == "!=" and part["match"]["right"] == "lo")
+    return tested == "ct state" and verdicts.holds(part["match"], {tested: "new"})
+
+
+def _refusal(rules: Rules, rule: Rule, jumps: int) -> str:
+    """Return "drop" or "reject" if a rule refuses all packets, or calls a chain that does nothing else."""
+    action = _unconditional(rule)
+    if (target := _target(action)) and jumps and not _is_explicit(rules, target):
+        called = rules.get(target, ())
+        deciding = (each for each in called if not _is_inert(rules, each, jumps - 1))
+        for each in deciding:
+            if (found := _refusal(rules, each, jumps - 1)) or not _chooses_rejection(each):
+                return found
+    return next(iter(action)) if verdicts.is_refusal(action) else ""
 
 
 def _chooses_rejection(rule: Rule) -> bool:
     """Return whether a rule only picks how the default refuses: by protocol, or politely up to a rate."""
     *conditions, last = verdicts.significant(rule) or [{}]
     return "reject" in last and all(
-        "limit" in part
+        ("limit" in part and not part["limit"].get("inv"))
+        or verdicts.extension(part, "match") in ("limit", "recent")
         or verdicts.tested(part) == "meta pkttype"
         or (verdicts.tested(part) in verdicts.PROTOCOLS and part["match"]["right"] in ("tcp", "udp"))
         for part in conditions

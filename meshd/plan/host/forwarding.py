@@ -12,6 +12,7 @@ import msgspec
 
 from meshd import shell
 from meshd.alarms import Alarm, AlarmKind
+from meshd.plan.host.transit import FOR_MESHD
 
 NOT_FORWARDING = AlarmKind("not-forwarding")
 IGNORES_ADVERTISEMENTS = AlarmKind("router-advertisements")
@@ -36,6 +37,7 @@ class Forwarding(msgspec.Struct, frozen=True):
     v4: bool  # from net.ipv4.conf.all
     v6: bool  # from net.ipv6.conf.all
     devices: tuple[Device, ...] = ()
+    limited: frozenset[int] = frozenset()  # the IP versions that meshd's table limits (transit.py)
 
 
 def advice(seen: Forwarding, v4_networks: Iterable[str], v6_networks: Iterable[str]) -> list[Alarm]:
@@ -45,10 +47,12 @@ def advice(seen: Forwarding, v4_networks: Iterable[str], v6_networks: Iterable[s
     only if forwarding is off for its family.
     """
     alarms = []
-    for family, on, knob, networks in (
-        ("IPv4", seen.v4, "net/ipv4/ip_forward=1", v4_networks),
-        ("IPv6", seen.v6, "net/ipv6/conf/all/forwarding=1", v6_networks),
+    for version, on, switch, networks in (
+        (4, seen.v4, "net/ipv4/ip_forward", v4_networks),
+        (6, seen.v6, "net/ipv6/conf/all/forwarding", v6_networks),
     ):
+        # Restore the value that meshd had set, which does not make the host a router.
+        family, knob = f"IPv{version}", f"{switch}={FOR_MESHD if version in seen.limited else 1}"
         if not on and (names := sorted(networks)):
             # The suggested command sets accept_ra=2 first. Otherwise enabling forwarding would delete the
             # IPv6 default route.

@@ -23,6 +23,7 @@ COMMENT = re.compile(rf"{names.MARK}(-\d+)?: (open_forward|queries)")
 
 BRIDGES = f"{names.BRIDGE}*"  # also covers the devices of --host-access
 _DOCKER_BRIDGE = re.compile("docker0|docker_gwbridge|br-[0-9a-f]{12}")
+_DOCKER_ISOLATION = "DOCKER-ISOLATION-STAGE-1"
 _ACCEPT: Part = {"accept": None}
 _DROP: Part = {"drop": None}
 
@@ -45,7 +46,7 @@ class Plan(NamedTuple):
 def comment(hook: Hook, table: str) -> str:
     """Return the comment that marks the rules of the cluster whose own tables are called ``table``.
 
-    All clusters need the same rule for DNS queries, so they share it.
+    Only one cluster on a host can run the name server, so the rule for DNS queries names none.
     """
     return f"{table}: open_forward" if hook == "forward" else f"{names.MARK}: queries"
 
@@ -73,6 +74,24 @@ def present(rules: Rules, mark: str) -> dict[int, Addition]:
                 before = next((each["handle"] for each in own[index:] if not is_meshds(each)), None)
                 found[rule["handle"]] = Addition(chain, before, verdicts.significant(rule))
     return found
+
+
+def docker_internal(rules: Rules) -> set[str]:
+    """Return the bridges of the ``--internal`` networks that Docker isolates in a table."""
+    dropped = (
+        parts for parts in map(verdicts.significant, rules.get(_DOCKER_ISOLATION, ())) if _DROP in parts
+    )
+    return {
+        part["match"]["right"]
+        for parts in dropped
+        for part in parts
+        if verdicts.tested(part) == "meta oifname"
+    }
+
+
+def needs_exception(device: str) -> bool:
+    """Return whether meshd's rules have to name another program's device."""
+    return bool(_DOCKER_BRIDGE.fullmatch(device) or names.lookalikes([device]))
 
 
 def is_meshds(rule: Rule) -> bool:

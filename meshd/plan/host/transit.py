@@ -6,7 +6,11 @@ FOR_MESHD instead of 1. That has two effects:
 * The value itself says who turned forwarding on, also after a restart of the daemon. The table is needed
   exactly while the switch has this value.
 * Docker, podman and the CNI plugins take any value but 1 for "off". So they do what they would do on a host
-  without meshd: they write 1, and Docker then sets the policy of FORWARD to DROP.
+  without meshd: they write 1, and Docker then sets the policy of FORWARD to DROP. A program that only
+  checks for 0, such as Tailscale, needs the operator to write 1.
+
+The table also keeps containers out of the ``--internal`` networks of a Docker that has no IPv6 rules, as up
+to version 26. Their only protection is a missing route back, which a masqueraded packet does not need.
 """
 
 from collections.abc import Iterable, Mapping
@@ -20,6 +24,7 @@ FOR_MESHD = 2
 _NFPROTO = {4: 2, 6: 10}
 _SETS = {
     "families": SetSpec("inet", ("nf_proto",)),
+    "internal": SetSpec("inet", ("ifname",)),
     "lookalikes": SetSpec("inet", ("ifname",)),
     "routers": SetSpec("inet", ("nf_proto", "ifname")),  # devices that forward by a setting of their own
     "bridged": SetSpec("inet", ("ifname", "ifname"), learned=True, timeout_s=60),
@@ -31,6 +36,7 @@ _SETS = {
 _CHAINS = f"""\
 	chain m_forward {{
 		type filter hook forward priority filter; policy accept;
+		oifname @m_internal iifname "{names.BRIDGE}*" iifname != @m_lookalikes drop
 		iifname "{names.BRIDGE}*" iifname != @m_lookalikes accept
 		oifname "{names.BRIDGE}*" oifname != @m_lookalikes accept
 		meta nfproto != @m_families accept
@@ -48,12 +54,15 @@ class Guard(Ruleset):
     def __init__(self) -> None:
         super().__init__("transit", _SETS, {"inet": _CHAINS}, from_records=False)
 
-    def limit(self, routers: Mapping[int, Iterable[str]], devices: Iterable[str]) -> None:
+    def limit(
+        self, routers: Mapping[int, Iterable[str]], devices: Iterable[str], internal: Iterable[str]
+    ) -> None:
         """Limit forwarding for the IP versions that are keys of ``routers``, and for no others.
 
-        The values name the devices that the operator has set to forward. ``devices`` names all interfaces.
+        The values name the devices that the operator has set to forward. ``devices`` names all interfaces,
+        and ``internal`` the bridges of Docker's that containers must not reach.
         """
-        wanted: Elements = {}
+        wanted: Elements = {self.key("internal", name): b"" for name in internal}
         for version, exempt in routers.items():
             wanted[self.key("families", _NFPROTO[version])] = b""
             wanted |= {self.key("routers", _NFPROTO[version], name): b"" for name in exempt}

@@ -112,12 +112,13 @@ def _action(rule: Rule, packet: Packet) -> Mapping[str, Any] | None:
             if value is None or not isinstance(entries, dict):
                 return None
             return next((action for key, action in entries["set"] if _equals(value, key)), None)
-        if "match" not in part or not _holds(part["match"], packet):
+        if "match" not in part or not holds(part["match"], packet):
             return None
     return None
 
 
-def _holds(condition: Mapping[str, Any], packet: Packet) -> bool:
+def holds(condition: Mapping[str, Any], packet: Packet) -> bool:
+    """Return whether a packet certainly satisfies a match."""
     value, wanted = packet.get(_field(condition["left"])), condition["right"]
     if value is None or (isinstance(wanted, str) and wanted.startswith("@")):
         return False

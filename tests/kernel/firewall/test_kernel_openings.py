@@ -45,7 +45,7 @@ def load(host, text):
 
 def chains(host):
     """Return each chain's rules without counters and comments. meshd's own start with a plus sign."""
-    found = {}
+    found, rules = {}, []
     for line in map(str.strip, host.run("nft", "-s", "list", "ruleset").stdout.splitlines()):
         if line.startswith("chain "):
             rules = found[line.split()[1]] = []
@@ -74,6 +74,13 @@ PLACES = {
     "DOCKER-USER's last rule": f"chain DOCKER-USER {{ tcp dport 80 return; drop; }}; chain c {{ {SHUT} jump DOCKER-USER; * }}",
     "ufw": f"""chain user {{ tcp dport 25 drop; }}; chain logging {{ log; }}; chain rejecting {{ reject; }}; chain track {{ }}
         chain c {{ {SHUT} jump user; * jump logging; jump rejecting; jump track; }}""",
+    "rule behind ufw's": f"chain end {{ reject; }}; chain c {{ {SHUT} * jump end; tcp dport 80 accept; }}",
+    "cloud image": f"chain c {{ {SHUT} * reject; tcp dport 80 accept; }}",
+    "new connections": f"chain c {{ {FORWARD} ct state invalid drop; * ct state new drop; }}",
+    "all but loopback": f'chain c {{ {SHUT} tcp dport 25 drop; * iifname != "lo" drop; }}',
+    "allow list": f"chain allow {{ tcp dport 80 return; drop; }}; chain c {{ {SHUT} jump allow; * }}",
+    "rate limit": f"chain c {{ {SHUT} limit rate over 9/second reject; * }}",
+    "statement without a JSON form": f"map m {{ type ipv4_addr : mark; flags dynamic; }}; chain c {{ {SHUT} update @m {{ ip saddr : 1 }}; * }}",
     "open": f"chain c {{ {FORWARD} tcp dport 25 drop; }}",
     "emergency stop": f"chain c {{ {SHUT} drop; tcp dport 80 accept; }}",
 }
@@ -93,6 +100,39 @@ def test_the_accepts_go_directly_before_the_default_drop_and_leave_nothing_behin
         assert chains(host) == before, name
 
 
+@pytest.mark.parametrize("program", ["iptables-nft", "ip6tables-nft"])
+def test_the_connection_states_of_iptables_tell_a_default_from_an_explicit_rule(host, program):
+    for states, place in {"-m conntrack --ctstate INVALID": 1, "-m conntrack --ctstate NEW": 0, "-m state --state NEW,INVALID": 0,
+                          "-m conntrack ! --ctstate ESTABLISHED": 0, "-m conntrack --ctstate NEW --ctproto 6": 1}.items():  # fmt: skip
+        host.run("sh", "-ec", f"{program} -P INPUT DROP; {program} -F; {program} -A INPUT {states} -j DROP")
+        ensure(host, "input")
+        assert "meshd" in host.run(program, "-S", "INPUT").stdout.splitlines()[1 + place], states
+
+
+def test_the_zones_of_firewalld_1_are_opened_unless_they_hold_banned_sources(host):
+    ends = {"work": "reject", "block": "reject", "drop": "drop", "public": "reject"}
+    load(host, f"""table inet firewalld {{
+        {"".join(f"chain filter_FWD_{zone} {{ tcp dport 25 drop; {end}; }}; " for zone, end in ends.items())}
+        chain filter_FORWARD_ZONES {{
+            {"".join(f"ip saddr 10.{n}.0.0/16 goto filter_FWD_{zone}; " for n, zone in enumerate(ends))} goto filter_FWD_public
+        }}
+        chain c {{ {FORWARD} jump filter_FORWARD_ZONES; reject; }}
+    }}""")  # fmt: skip
+    ensure(host)
+    assert (ours(host), findings(host)) == ({"filter_FWD_work": PAIR, "filter_FWD_public": PAIR}, [[], []])
+
+
+def test_a_zone_of_firewalld_2_that_claims_the_containers_addresses_is_reported(host):
+    ip_batch(host, "link add mo01234567 type bridge", "address add 10.9.0.1/24 dev mo01234567")
+    load(host, f"""table inet firewalld {{
+        chain filter_FORWARD_POLICIES {{ tcp dport 25 drop; ip saddr 10.0.0.0/8 reject; reject; }}
+        chain c {{ {FORWARD} jump filter_FORWARD_POLICIES; reject; }}
+    }}""")  # fmt: skip
+    ensure(host)
+    (error,) = host.kernel.openings.blocked["forward"].values()
+    assert "--set-priority" in error.remedy
+
+
 def test_each_change_is_named_and_shows_in_the_findings_first(host):
     load(host, f"table ip filter {{ chain FORWARD {{ {SHUT} }}; }}")
     assert ensure(host) == [Edit(FILTER, "added")]
@@ -104,7 +144,7 @@ def test_each_change_is_named_and_shows_in_the_findings_first(host):
     ):
         host.run("nft", change)
         assert [*map(len, findings(host))] == counts, change
-        assert host.call(host.kernel.openings.repair) == edits, change
+        assert ensure(host) == edits, change
         assert chains(host)["FORWARD"][-2:] == [f"+{rule}" for rule in PAIR if "policy" not in change]
 
 
@@ -138,7 +178,13 @@ def test_the_rules_of_earlier_versions_are_removed_but_not_the_operators_own(hos
 
 
 def test_dockers_bridges_and_devices_named_like_ours_keep_the_default_drop(host):
-    ip_batch(host, *(f"link add {name} type bridge" for name in ("modem0", "mo01234567", "moresolved", "br-lan", "br-0123456789ab")))
+    ip_batch(
+        host,
+        *(
+            f"link add {name} type bridge"
+            for name in ("modem0", "mo01234567", "moresolved", "br-lan", "br-0123456789ab")
+        ),
+    )
     host.run(
         "sh",
         "-ec",
@@ -250,7 +296,8 @@ def test_a_refused_change_is_reported_and_tried_again(host, monkeypatch):
         assert "ENOMEM" in findings(host)[0][0]
         with pytest.raises(KernelError, match="ENOMEM"):
             host.call(host.kernel.names.open)
-    assert host.call(host.kernel.openings.repair) == [Edit(FILTER, "added")]
+    assert ensure(host) == [Edit(FILTER, "added")]
+    host.call(host.kernel.openings.repair_queries)
     assert host.kernel.openings.blocked == {"forward": {}, "input": {}}
 
 

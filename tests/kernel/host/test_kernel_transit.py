@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from meshd.kernel.namespace import Namespace
+from meshd.plan.host.forwarding import advice
 from tests.kernel.iproute2 import ip_batch
 
 DEVICES = ("eth0", "eth1", "modem0", "mo01234567")
@@ -81,6 +82,37 @@ def test_only_meshds_bridges_are_forwarded_until_another_program_turns_forwardin
         assert tables(host) == ""
 
 
+def test_the_printed_command_turns_forwarding_back_on_only_for_meshd(host):
+    host.call(host.kernel.transit.enable, 4)
+    host.run("sysctl", "-qw", "net.ipv4.ip_forward=0")
+    host.call(host.kernel.transit.repair)
+    (alarm,) = advice(host.call(host.kernel.forwarding), ["blue"], [])
+    host.run("sh", "-c", alarm.remedy)
+    assert reached(host, 4) == ["mo01234567"]
+
+
+def test_forwarding_stays_on_until_the_last_cluster_has_left(host):
+    with host.call(Namespace, 8472) as other:
+        for kernel in (host.kernel, other):
+            host.call(kernel.transit.enable, 4)
+            host.call(kernel.transit.repair)
+        for kernel, value in ((host.kernel, "2"), (other, "0")):
+            host.call(kernel.transit.remove)
+            assert switch(host, 4) == value
+
+
+def test_a_network_that_docker_isolates_only_for_ipv4_is_closed_to_containers_for_ipv6_too(host):
+    host.run("sysctl", "-qw", "net.ipv6.conf.all.forwarding=1")
+    chain = "DOCKER-ISOLATION-STAGE-1"
+    for program, expected in (("iptables-nft", ["eth1", "modem0"]), ("ip6tables-nft", [*DEVICES[1:]])):
+        # Nothing jumps to the chain, so only meshd's table can drop the pings.
+        host.run(
+            "sh", "-ec", f"{program} -A FORWARD; {program} -N {chain}; {program} -A {chain} -o eth0 -j DROP"
+        )
+        host.call(lambda: host.kernel.transit.repair(host.kernel.openings.unfiltered_bridges()))
+        assert reached(host, 6) == expected
+
+
 def test_a_router_stays_a_router(host):
     host.run(
         "sysctl",
@@ -114,7 +146,13 @@ def test_leaving_or_purging_turns_forwarding_off_again(host, purge):
         host.call(host.kernel.transit.enable, version)
     if purge:
         host.call(lambda: host.kernel.openings.ensure("forward", wanted=True))
+        host.run("sh", "-c", "iptables-nft-save | iptables-nft-restore; ip6tables-nft -P FORWARD DROP")
+        host.call(lambda: host.kernel.openings.ensure("forward", wanted=True))
         host.run("sh", str(FORGET))
+        assert (
+            host.run("sh", "-c", "iptables-nft -S FORWARD; ip6tables-nft -S FORWARD").stdout
+            == "-P FORWARD DROP\n" * 2
+        )
     else:
         host.call(host.kernel.transit.remove)
     assert [switch(host, version) for version in VERSIONS] == ["0", "0"]

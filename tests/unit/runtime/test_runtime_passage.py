@@ -42,6 +42,17 @@ async def test_a_host_without_endpoints_is_left_alone(rig, nursery, autojump_clo
     assert (rig.kernel.transit.switches, rig.kernel.openings.wanted) == ({4: 0, 6: 0}, False)
 
 
+async def test_a_daemon_that_exits_keeps_forwarding_only_for_endpoints(rig, nursery, autojump_clock):
+    await start(rig, nursery)
+    await rig.reconciler.release_forwarding()
+    assert rig.kernel.transit.limited
+    rig.world.release("web")
+    rig.reconciler.changed()
+    await rig.reconciler.settled()
+    await rig.reconciler.release_forwarding()
+    assert not rig.kernel.transit.limited
+
+
 async def test_the_settings_keep_meshd_out(rig, nursery, autojump_clock):
     await start(rig, nursery, open_forward=False, enable_forwarding=False)
     assert (rig.kernel.transit.switches, rig.kernel.openings.wanted) == ({4: 0, 6: 0}, False)

@@ -1,0 +1,50 @@
+"""Reads the settings of iptables extensions, of which nft's JSON listing shows only the name.
+
+Layouts: linux/netfilter/nf_tables_compat.h, xt_comment.h, xt_conntrack.h (revisions 2 and 3).
+"""
+
+import struct
+from collections.abc import Iterator
+from typing import Any
+
+from meshd.kernel.netlink import frames
+from meshd.plan.host import verdicts
+
+NFTA_EXPR_NAME, NFTA_EXPR_DATA = 1, 2
+NFTA_MATCH_NAME, NFTA_MATCH_INFO = 1, 3
+XT_CONNTRACK_STATE, XT_CONNTRACK_STATE_ALIAS = 1, 1 << 13
+STATES = {"invalid": 1, "established": 2, "related": 4, "new": 8, "untracked": 256}
+
+_CONNTRACK = struct.Struct("=146xHHH")  # match_flags, invert_flags, state_mask
+_READ = ("comment", "conntrack")
+
+
+def are_in(rule: dict[str, Any]) -> bool:
+    """Return whether ``resolve`` has anything to read in a rule."""
+    return any(verdicts.extension(part, "match") in _READ for part in rule["expr"])
+
+
+def resolve(rule: dict[str, Any], expressions: bytes) -> None:
+    """Rewrite a listed rule's comment and ``--ctstate`` in nft's own form.
+
+    ``expressions`` is the rule's NFTA_RULE_EXPRESSIONS. meshd's own comments become extensions too, when its
+    rules go through iptables-save and iptables-restore.
+    """
+    settings = dict(_matches(expressions))
+    if "comment" in settings:
+        rule["comment"] = settings["comment"].partition(b"\0")[0].decode(errors="replace")
+    places = [i for i, part in enumerate(rule["expr"]) if verdicts.extension(part, "match") == "conntrack"]
+    if len(places) == 1 and len(info := settings.get("conntrack", b"")) >= _CONNTRACK.size:
+        tested, inverted, mask = _CONNTRACK.unpack_from(info)
+        if tested & ~XT_CONNTRACK_STATE_ALIAS == XT_CONNTRACK_STATE and not mask & ~sum(STATES.values()):
+            states = [name for name, bit in STATES.items() if bool(mask & bit) != bool(inverted)]
+            rule["expr"][places[0]] = {
+                "match": {"op": "in", "left": {"ct": {"key": "state"}}, "right": states}
+            }
+
+
+def _matches(expressions: bytes) -> Iterator[tuple[str, bytes]]:
+    for expression in map(frames.attributes, frames.array(expressions)):
+        if frames.text(expression.get(NFTA_EXPR_NAME)) == "match":
+            data = frames.within(expression, NFTA_EXPR_DATA)
+            yield frames.text(data.get(NFTA_MATCH_NAME)), data.get(NFTA_MATCH_INFO, b"")
