@@ -1,13 +1,15 @@
 """Answers queries from the cluster's current state, and identifies the sender of a query."""
 
+from collections.abc import Collection, Iterable
+
 import trio
 
 from meshd.dns import message
-from meshd.dns.message import Answer, Reply
+from meshd.dns.message import Answer, Question, Reply
 from meshd.dns.records import StaticNames
 from meshd.dns.resolvconf import HostResolvers
 from meshd.dns.zone import Client, ServiceNames, Zone, contains
-from meshd.model import Address, Attachment, Endpoint, EndpointId, NetworkId
+from meshd.model import Address, Attachment, Endpoint, EndpointId, NetworkId, text_ip
 from meshd.plan.firewall import isolates_ports
 from meshd.plan.names import NAME_SERVERS
 from meshd.runtime.cluster import Cluster
@@ -35,18 +37,22 @@ class Directory:
         self._due: dict[EndpointId, Endpoint | None] = {}
         self._wake = trio.Event()
         self._zone: Zone | None = None
-        self._clients: dict[str, Client | None] = {}
+        # By source address, or by the endpoints of a container whose queries a proxy receives (proxy.py).
+        self._clients: dict[str | frozenset[EndpointId], Client | None] = {}
         self._reachable: dict[tuple[str, str], bool] = {}
         self._answers: dict[tuple[Client, str, int], Answer] = {}
         self._cached_bytes = 0
         self._services: ServiceNames | None = None
         self.replies: dict[tuple[str, bytes], Reply] = {}
         """Cached UDP replies, by source address and query (minus its id), so a repeat needs no parsing."""
+        self.askers: set[str] = set()  # the addresses of the clients that have sent a query
 
     def changed(self, id_: EndpointId, before: Endpoint | None) -> None:
         """Note that an endpoint was added, changed or removed."""
         self._due.setdefault(id_, before)
         self._wake.set()
+        if before is not None and id_ not in self._cluster.endpoints:
+            self.askers.difference_update(map(text_ip, before.ips))
 
     def use_services(self, services: ServiceNames) -> None:
         """Also answer queries for these services' names. Call ``forget`` whenever a service changes."""
@@ -91,6 +97,16 @@ class Directory:
         client, question = self.client(source), message.read(request)
         if client is None or question is None:
             return message.error(request, message.REFUSED) if client is None or client.internal else None
+        self.askers.add(source)
+        if (reply := self.reply_to(client, question, tcp=tcp)) is None:
+            return None
+        if not tcp:
+            self._charge(2 * len(request))
+            self.replies[source, request[2:]] = reply
+        return reply.pack(request)
+
+    def reply_to(self, client: Client, question: Question, *, tcp: bool) -> Reply | None:
+        """Return meshd's reply to a client's question, or None if the name is not meshd's to answer."""
         key = client, question.name, question.type
         answer = self._answers.get(key)
         if answer is None:
@@ -101,11 +117,7 @@ class Directory:
             self._answers[key] = answer
         if question.edns:
             answer = Answer(message.BADVERS)
-        reply = Reply(question, answer, message.MESSAGE_MAX_BYTES if tcp else question.size)
-        if not tcp:
-            self._charge(2 * len(request))
-            self.replies[source, request[2:]] = reply
-        return reply.pack(request)
+        return Reply(question, answer, message.MESSAGE_MAX_BYTES if tcp else question.size)
 
     def _charge(self, size: int) -> None:
         if self._cached_bytes > CACHE_MAX_BYTES:
@@ -129,6 +141,13 @@ class Directory:
             self._clients[source] = self._identify(source)
         return self._clients[source]
 
+    def container(self, ids: frozenset[EndpointId]) -> Client | None:
+        """Return the client that has these local endpoints, or None if none of them exists any more."""
+        if ids not in self._clients:
+            self._charge(0)
+            self._clients[ids] = self._client_with(ids & self._cluster.attachments.keys(), ())
+        return self._clients[ids]
+
     def _identify(self, source: str) -> Client | None:
         cluster = self._cluster
         if source in HOST_SOURCES:
@@ -136,11 +155,15 @@ class Directory:
         ip, local = Address(source, 0).packed, self._local_networks()
         ids = [id_ for network in local for id_ in self._names.at(network, ip) if id_ in cluster.attachments]
         ids = [other for id_ in ids for other in cluster.attachments.beside(cluster.attachments[id_])]
-        endpoints = [cluster.endpoints[id_] for id_ in ids if id_ in cluster.endpoints]
         # If no endpoint has the source address (a virtual IP, or a new container), find the client's network
         # by the subnet that contains the address.
-        found = {each.network for each in endpoints}
-        found = found or {id_ for id_ in local if contains(cluster.networks[id_], ip)}
+        return self._client_with(ids, (id_ for id_ in local if contains(cluster.networks[id_], ip)))
+
+    def _client_with(self, ids: Collection[EndpointId], otherwise: Iterable[NetworkId]) -> Client | None:
+        """Describe the client that has the endpoints ``ids``, or else is on the networks ``otherwise``."""
+        cluster = self._cluster
+        endpoints = [cluster.endpoints[id_] for id_ in ids if id_ in cluster.endpoints]
+        found = {each.network for each in endpoints} or set(otherwise)
         networks = tuple(sorted(found & cluster.networks.keys()))
         if not networks:
             return None

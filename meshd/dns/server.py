@@ -54,7 +54,7 @@ class Resolver:
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
         self._resolvers = HostResolvers()
-        self._directory = Directory(cluster, self._resolvers)
+        self.directory = Directory(cluster, self._resolvers)
         self._upstream: list[str] = []
         self._udp: UdpServer | None = None
         self._check_now = trio.Event()
@@ -65,9 +65,20 @@ class Resolver:
         self.listeners: list[Callable[[Sequence[str]], None]] = []
         self.queries = Counter(answered=0, relayed=0)
         self._stopping = False
+        self.started = trio.Event()  # set once the name server runs, or has found that it cannot
         self.waits = False  # whether queries wait in systemd's sockets while the daemon restarts
-        self.changed, self.forget = self._directory.changed, self._directory.forget
-        self.use_services = self._directory.use_services
+        self.changed, self.forget = self.directory.changed, self.directory.forget
+        self.use_services = self.directory.use_services
+
+    @property
+    def serves(self) -> bool:
+        """Whether the name server runs."""
+        return self._udp is not None
+
+    @property
+    def own_resolvers(self) -> Sequence[str]:
+        """The resolvers in the host's resolv.conf."""
+        return self._resolvers.own
 
     @property
     def redirected(self) -> Sequence[str]:
@@ -82,7 +93,7 @@ class Resolver:
 
     def relays_for(self, source: str) -> bool:
         """Return False if the container with the address ``source`` is only on internal networks."""
-        client = self._directory.client(source)
+        client = self.directory.client(source)
         return client is None or not client.internal
 
     def check_redirect(self) -> None:
@@ -107,6 +118,7 @@ class Resolver:
                     f"stop the program that uses it ({users}), then run",
                     "systemctl restart meshd",
                 )
+                self.started.set()
                 return
             await self._serve(sockets, stack.enter_context(contextlib.closing(Flows())))
 
@@ -114,16 +126,17 @@ class Resolver:
         udp = sorted((sock for sock in sockets if sock.type == socket.SOCK_DGRAM), key=lambda s: s.family)
         tcp = [sock for sock in sockets if sock.type == socket.SOCK_STREAM]
         self._refresh()
-        await self._directory.load()
+        await self.directory.load()
         # The limits below leave half of the file descriptors for other work.
         descriptors = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
         open_queries = min(OPEN_QUERIES_MAX, descriptors // 4)
         connections = min(CONNECTIONS_MAX, descriptors // 8)
         router = functools.partial(self._route, flows)
-        self._udp = UdpServer(self._directory, router, open_queries, self.queries, self._refused)
-        streams = TcpServer(self._directory, router, connections, self.queries, self._refused)
+        self._udp = UdpServer(self.directory, router, open_queries, self.queries, self._refused)
+        streams = TcpServer(self.directory, router, connections, self.queries, self._refused)
+        self.started.set()
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._directory.follow)
+            nursery.start_soon(self.directory.follow)
             nursery.start_soon(self._keep_redirect)
             nursery.start_soon(self.other_bridges.run)
             nursery.start_soon(self._udp.run, udp)
@@ -140,7 +153,7 @@ class Resolver:
             return Route(self._upstream or self._resolvers.own)
         if self._upstream:
             return Route(sorted(self._upstream, key=lambda server: server != flow.server))
-        if self._directory.may_reach(peer[0], flow.server):
+        if self.directory.may_reach(peer[0], flow.server):
             return Route([flow.server], flow)
         self._refused["isolated"] += 1
         return Route([], flow)
@@ -151,7 +164,7 @@ class Resolver:
         changed = self._resolvers.refresh(Path(settings.host.run_dir), settings.dns.upstream)
         if changed:
             self._upstream = servers(settings.dns.upstream)
-            self._directory.forget()
+            self.directory.forget()
             for listener in self.listeners:
                 listener(self.redirected)
         return changed

@@ -34,7 +34,7 @@ class TcpServer:
 
     async def run(self, listener: socket.socket) -> None:
         """Serve one listening socket until cancelled, then close it."""
-        _limit_buffers(listener)
+        limit_buffers(listener)
         listener.listen(socket.SOMAXCONN)
         sock = trio.socket.from_stdlib_socket(listener)
         await trio.serve_listeners(self._serve, [trio.SocketListener(sock)])
@@ -63,7 +63,7 @@ class TcpServer:
         turn, sending = self._turns.setdefault(source, trio.Lock()), trio.Lock()
 
         async def receive(stream: trio.SocketStream) -> bytes | None:
-            packet = await _receive(stream)
+            packet = await receive_message(stream)
             # Handle one message per client in each turn of the event loop, so that a client cannot get a
             # larger share by opening many connections.
             async with turn:
@@ -73,7 +73,7 @@ class TcpServer:
 
         async def respond(reply: bytes) -> None:
             async with sending:
-                await client.send_all(_framed(reply))
+                await client.send_all(framed(reply))
 
         async def copy_replies(server: trio.SocketStream) -> None:
             while (reply := await receive(server)) is not None:
@@ -94,7 +94,7 @@ class TcpServer:
                     elif route.flow is not None:
                         return  # no upstream server accepted the connection, so close the client's too
                 if reply is None and server is not None:
-                    await server.send_all(_framed(request))
+                    await server.send_all(framed(request))
                 else:
                     await respond(reply or message.error(request, message.SERVFAIL))
             if server is not None:
@@ -108,7 +108,7 @@ async def _connect(servers: Sequence[str]) -> trio.SocketStream | None:
         with trio.move_on_after(patience), contextlib.suppress(OSError), contextlib.ExitStack() as on_error:
             family = socket.AF_INET6 if ":" in server else socket.AF_INET
             sock = on_error.enter_context(trio.socket.socket(family))
-            _limit_buffers(sock)
+            limit_buffers(sock)
             await sock.connect(socket_address(server))
             stream = trio.SocketStream(sock)
             on_error.pop_all()
@@ -116,16 +116,18 @@ async def _connect(servers: Sequence[str]) -> trio.SocketStream | None:
     return None
 
 
-def _limit_buffers(sock: socket.socket | trio.socket.SocketType) -> None:
+def limit_buffers(sock: socket.socket | trio.socket.SocketType) -> None:
+    """Keep a socket's buffers from growing. A listening socket passes the limit on to its connections."""
     for option in (socket.SO_RCVBUF, socket.SO_SNDBUF):
         sock.setsockopt(socket.SOL_SOCKET, option, BUFFER_BYTES)
 
 
-def _framed(packet: bytes) -> bytes:
+def framed(packet: bytes) -> bytes:
+    """Prefix a message with its length, as DNS over TCP requires."""
     return len(packet).to_bytes(2, "big") + packet
 
 
-async def _receive(stream: trio.SocketStream) -> bytes | None:
+async def receive_message(stream: trio.SocketStream) -> bytes | None:
     """Receive one message (RFC 1035, 4.2.2). Return None if the stream ends first."""
     data = bytearray()
     while missing := 2 + (int.from_bytes(data[:2], "big") if len(data) >= 2 else 0) - len(data):

@@ -6,11 +6,14 @@ Access to Docker's socket is equivalent to root, so the network-facing daemon do
 program reads the names (namesender.py). When the first Docker endpoint appears, the daemon connects to that
 program's socket, and systemd starts it. If the setting [docker] names is on, the daemon reads the names
 itself. A driver call never waits for the names, because Docker is blocked until the driver answers.
+
+The same program sets up the containers' DNS proxies (dnsproxies.py), whatever that setting says.
 """
 
 import contextlib
-import errno
-from collections.abc import AsyncGenerator
+import math
+import socket
+from collections.abc import AsyncGenerator, Awaitable, Callable
 from pathlib import Path
 
 import msgspec
@@ -18,12 +21,13 @@ import structlog
 import trio
 
 from meshd import shell
-from meshd.alarms import AlarmKind
+from meshd.alarms import Alarm, AlarmKind
 from meshd.config import API_READ_BYTES
-from meshd.docker import engine
+from meshd.docker import engine, helperlink
 from meshd.docker.describe import Describer, may_be_dockers
-from meshd.docker.dnswarning import DnsWarning
+from meshd.docker.dnsproxies import DnsProxies
 from meshd.docker.engine import ContainerFacts
+from meshd.docker.helperlink import HelperLink
 from meshd.docker.labelstore import LabelStore
 from meshd.runtime import wakeups
 from meshd.runtime.cluster import Cluster
@@ -34,10 +38,13 @@ SOCKET = "docker-names.sock"
 RETRY_S = 5.0
 LINE_MAX_BYTES = 1 << 20
 ALARM = AlarmKind("docker-names", check="names")
+PATIENCE_S = 15.0  # a restart of Docker or of the helper raises no alarm
+UNREAD = "cannot read container names"
+RESTART = "systemctl restart meshd"
 
 
 class ContainerNames:
-    """Keeps endpoints' names up to date with Docker's.
+    """Keeps endpoints' names up to date with Docker's, and keeps the helper unit connected.
 
     ``run`` waits for the event ``wanted``, which is set once this host has a Docker endpoint.
     """
@@ -46,69 +53,125 @@ class ContainerNames:
         self._cluster = cluster
         self.wanted = trio.Event()
         self.describer = Describer(cluster)
+        self.proxies = DnsProxies(cluster)
         self._labels = LabelStore(cluster.settings.host.state_dir)
-        self.dns_warning = DnsWarning(cluster)
+        self._failure: Exception | None = None  # why the names cannot be read
+        self._failing_since = math.inf
 
     async def run(self) -> None:
-        """Follow the container names for ever, reconnecting if the engine is down."""
+        """Follow the container names for ever, reconnecting if the engine or the helper is down."""
         if any(map(may_be_dockers, self._cluster.attachments.values())):
             self.wanted.set()
+        self.proxies.expected = True
         await self.wanted.wait()
+        direct = self._cluster.settings.docker.names
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self.proxies.run)
+            if direct:
+                nursery.start_soon(self._repeat, self._follow_engine, True)
+            await self._repeat(self._follow_helper, not direct)
+
+    async def _repeat(self, follow: Callable[[], Awaitable[None]], is_source: bool) -> None:
+        """Call ``follow`` again whenever it ends. ``is_source`` says whether the names depend on it."""
         while True:
+            began, failure = trio.current_time(), Exception("the connection was closed")
             try:
-                await self._follow()
-            except engine.UNANSWERED as error:
-                self._trouble(error)
-            except trio.TooSlowError:
-                self._trouble(engine.Refused(f"no answer within {engine.ANSWER_S:g} s"))
-            except Exception as error:  # a bug here must not stop the daemon: nothing else depends on names
-                log.error("reading container names failed", exc_info=error)
-            await trio.sleep_until(wakeups.after(RETRY_S))
+                await follow()
+            except* (*engine.UNANSWERED, trio.TooSlowError) as errors:
+                failure = _first(errors)
+            except* Exception as errors:  # a bug here must not stop the daemon
+                log.error("reading container names failed", exc_info=_first(errors))
+            if is_source:
+                log.info("cannot read container names for now", error=engine.why(failure), seldom=True)
+                self._failure = failure
+                self.review()
+            # Containers lose the cluster's names with the helper, so replace one that had worked at once.
+            await trio.sleep_until(wakeups.after(RETRY_S) if trio.current_time() < began + RETRY_S else 0)
 
-    def _trouble(self, error: Exception) -> None:
-        """Raise an alarm if access to Docker's socket is denied. Other errors are temporary: log them."""
-        settings = self._cluster.settings.docker
-        if settings.names and isinstance(error, OSError) and error.errno in (errno.EACCES, errno.EPERM):
-            turn_off = shell.command("sed", "-i", r"s/\bnames *= *true/names = false/", self._cluster.source)
-            self._cluster.alarms.report(
-                ALARM(
-                    f"cannot read container names: {settings.socket}: {error.strerror}",
-                    "add the daemon's user to the socket's group, which amounts to root, and restart meshd; "
-                    "under systemd, turn off [docker] names instead",
-                    remedy=f"{turn_off} && systemctl restart meshd",
-                )
+    def review(self) -> None:
+        """Raise the alarm docker-names if Docker's containers have been without names for a while."""
+        cluster, now = self._cluster, trio.current_time()
+        alarm = self._alarm() if any(map(may_be_dockers, cluster.attachments.values())) else None
+        self._failing_since = min(self._failing_since, now) if alarm else math.inf
+        is_denied = cluster.settings.docker.names and isinstance(self._failure, PermissionError)
+        cluster.alarms.update(ALARM, alarm if is_denied or now - self._failing_since >= PATIENCE_S else None)
+
+    def _alarm(self) -> Alarm | None:
+        settings, failure = self._cluster.settings.docker, self._failure
+        start_docker = f"start Docker, or correct [docker] socket in {self._cluster.source} and run"
+        if self.proxies.trouble and not settings.names:
+            return ALARM(f"{UNREAD}: {self.proxies.trouble}", start_docker, remedy=RESTART)
+        if failure is None:
+            return None
+        if not settings.names:
+            return ALARM(
+                f"{UNREAD}, and containers may not resolve the cluster's names: the unit meshd-docker-names "
+                f"does not answer ({engine.why(failure)})",
+                "see journalctl -u 'meshd-docker-names*', and run",
+                remedy="systemctl restart meshd-docker-names.socket",
             )
-        else:
-            log.info("cannot read container names for now", error=str(error), seldom=True)
+        summary = f"{UNREAD}: {settings.socket}: {engine.why(failure)}"
+        if not isinstance(failure, PermissionError):
+            return ALARM(summary, start_docker, remedy=RESTART)
+        turn_off = shell.command("sed", "-i", r"s/\bnames *= *true/names = false/", self._cluster.source)
+        return ALARM(
+            summary,
+            "add the daemon's user to the socket's group, which amounts to root, and restart meshd; "
+            "under systemd, turn off [docker] names instead",
+            remedy=f"{turn_off} && {RESTART}",
+        )
 
-    async def _follow(self) -> None:
-        """Copy containers' names, labels and health to their endpoints, until the connection ends.
-
-        The connection is either to Docker itself or to the helper program namesender.py.
-        """
-        docker, sender = self._cluster.settings.docker, Path(self._cluster.settings.host.run_dir, SOCKET)
-        source = engine.follow(docker.socket) if docker.names else _heard(sender)
-        async with contextlib.aclosing(source):
+    async def _follow_engine(self) -> None:
+        async with contextlib.aclosing(engine.follow(self._cluster.settings.docker.socket)) as source:
             async for endpoints in source:
-                self._cluster.alarms.clear(ALARM)
                 await self._describe(endpoints)
 
+    async def _follow_helper(self) -> None:
+        """Use the helper program namesender.py until it exits or hangs."""
+
+        async def serve(channel: trio.socket.SocketType) -> None:
+            await self.proxies.serve(HelperLink(channel))
+            nursery.cancel_scope.cancel()
+
+        settings = self._cluster.settings
+        ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        try:
+            with trio.socket.from_stdlib_socket(ours) as channel, theirs:
+                async with await trio.open_unix_socket(str(Path(settings.host.run_dir, SOCKET))) as stream:
+                    await helperlink.send(stream.socket, b"\n", [theirs])
+                    theirs.close()
+                    async with trio.open_nursery() as nursery, contextlib.aclosing(_heard(stream)) as source:
+                        nursery.start_soon(serve, channel)
+                        async for endpoints in source:
+                            if not settings.docker.names:
+                                await self._describe(endpoints)
+                        nursery.cancel_scope.cancel()
+        finally:
+            self.proxies.give_up()
+
     async def _describe(self, container: list[ContainerFacts]) -> None:
-        await self.describer.apply([await self._labels.complete(each) for each in container if each.endpoint])
+        """Copy a container's names, labels and health to its endpoints."""
+        if self._failure is not None:
+            self._failure = None
+            self.review()
+        described = [await self._labels.complete(each) for each in container if each.endpoint]
+        endpoints = await self.describer.apply(described)
+        if endpoints and described[0].sandbox:
+            self.proxies.reported(endpoints, described[0].sandbox)
         await self._labels.update(container)
-        if container and container[0].docker:
-            self.dns_warning.docker_is(container[0].docker)
-            self.dns_warning.review()
 
 
-async def _heard(path: Path) -> AsyncGenerator[list[ContainerFacts], None]:
-    """Yield the container descriptions from the helper program namesender.py, until it disconnects.
+def _first(error: Exception) -> Exception:
+    return _first(error.exceptions[0]) if isinstance(error, ExceptionGroup) else error
 
-    Raises OSError, trio.BrokenResourceError, msgspec.DecodeError.
+
+async def _heard(stream: trio.SocketStream) -> AsyncGenerator[list[ContainerFacts], None]:
+    """Yield the container descriptions from the helper program, until it disconnects.
+
+    Raises trio.BrokenResourceError, msgspec.DecodeError.
     """
-    async with await trio.open_unix_socket(str(path)) as stream:
-        rest = b""
-        while len(rest) <= LINE_MAX_BYTES and (some := await stream.receive_some(API_READ_BYTES)):
-            *lines, rest = (rest + bytes(some)).split(b"\n")
-            for line in lines:
-                yield msgspec.json.decode(line, type=list[ContainerFacts])
+    rest = b""
+    while len(rest) <= LINE_MAX_BYTES and (some := await stream.receive_some(API_READ_BYTES)):
+        *lines, rest = (rest + bytes(some)).split(b"\n")
+        for line in lines:
+            yield msgspec.json.decode(line, type=list[ContainerFacts])

@@ -40,12 +40,12 @@ class Describer:
         self.paused: dict[EndpointId, str] = {}  # Docker's name for the container of each paused endpoint
         self.unhealthy: dict[EndpointId, str] = {}  # the same for containers that fail their health check
 
-    async def apply(self, described: Sequence[ContainerFacts]) -> None:
-        """Update one container's endpoints, skipping those on networks that meshd does not manage."""
+    async def apply(self, described: Sequence[ContainerFacts]) -> list[EndpointId]:
+        """Update one container's endpoints on meshd's networks, and return their ids."""
         cluster = self._cluster
         found = {id_: called for called in described if (id_ := self._endpoint(called)) is not None}
         if not found:
-            return
+            return []
         container = next(iter(found.values()))
         self.paused = {k: v for k, v in self.paused.items() if k in cluster.endpoints and k not in found}
         self.paused |= dict.fromkeys(found, container.paused) if container.paused else {}
@@ -80,6 +80,7 @@ class Describer:
         if problems:
             self._problems |= dict.fromkeys(found, problems[0])
         self.review()
+        return [*found]
 
     def review(self) -> None:
         """Raise the docker-labels alarm if a running container has an unusable label, or else clear it."""

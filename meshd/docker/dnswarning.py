@@ -1,69 +1,65 @@
-"""Warns when Docker 28 or later starts a container that will not find the cluster's names.
+"""The alarm for Docker containers that cannot resolve the cluster's names.
 
-By default a container inherits the host's resolvers. From version 28 on, Docker's embedded DNS server queries
-those from the host's network namespace, where meshd cannot tell which container is asking. Only resolvers set
-by `--dns` or daemon.json are still queried from inside the container. A driver cannot set resolvers, but the
-CreateEndpoint request shows whether any are set.
+A container with a DNS proxy is tested with a real query (dnsproxies.py). meshd cannot send one in a container
+without a proxy, so it goes by where Docker forwards that container's queries.
 """
 
-import structlog
+from collections.abc import Sequence
+from typing import NamedTuple
 
-from meshd.alarms import AlarmKind
+from meshd import shell
+from meshd.alarms import Alarm, AlarmKind
 from meshd.dns.server import Resolver
-from meshd.model import EndpointId
-from meshd.plan.names import NAME_SERVERS
-from meshd.runtime.cluster import Cluster
+from meshd.dns.zone import DOMAIN
+from meshd.model import text_ip
+from meshd.plan.names import DOCKER_RESOLVER, NAME_SERVERS
 
-log = structlog.get_logger("meshd.docker")
-
-FIRST_AFFECTED = 28
 ALARM = AlarmKind("docker-dns", check="names")
-WILL_FAIL = "container will not be able to resolve the cluster's names"
+SHOWN_MAX = 5
 
 
-class DnsWarning:
-    """Logs each container that cannot resolve the cluster's names, and raises an alarm while any runs."""
+class Failing(NamedTuple):
+    """A container that cannot resolve the cluster's names."""
 
-    def __init__(self, cluster: Cluster) -> None:
-        self._cluster = cluster
-        self._version = 0  # Docker's major version, or 0 while it is unknown
-        # Has a key for each endpoint whose container inherits the host's resolvers. The value says whether
-        # the warning for that endpoint has been logged.
-        self._logged: dict[EndpointId, bool] = {}
+    name: str
+    has_proxy: bool
+    error: str  # why the helper unit could not set up a proxy; "" if the unit is not running
 
-    def docker_is(self, version: int) -> None:
-        """Record Docker's major version, as the engine reports it."""
-        self._version = version
 
-    def docker_is_at_least(self, version: int) -> None:
-        """Record a lower bound of Docker's major version, inferred from the fields of a driver call."""
-        self._version = max(self._version, version)
+def is_forwarded(
+    resolver: Resolver, forwarders: Sequence[str] | None, ips: Sequence[bytes], *, internal: bool
+) -> bool:
+    """Return whether the queries that Docker forwards for a container reach meshd's name server.
 
-    def inherits_resolvers(self, endpoint: EndpointId) -> None:
-        """Note an endpoint whose container has no resolvers of its own."""
-        self._logged.setdefault(endpoint, False)
+    ``forwarders`` comes from ``sandboxes.forwarders``, and ``ips`` are the container's addresses.
+    """
+    if forwarders is None:  # Docker uses the host's resolvers, unless its own settings name others
+        if not resolver.directory.askers.isdisjoint(map(text_ip, ips)):
+            return True
+        forwarders = resolver.own_resolvers
+    if internal:  # all other resolvers are unreachable, so Docker skips them at once
+        return any(each in NAME_SERVERS for each in forwarders)
+    return any(each in (*NAME_SERVERS, *resolver.redirected) for each in forwarders[:1])
 
-    def review(self) -> None:
-        """Log each newly affected container, and raise or clear the alarm."""
-        endpoints = self._cluster.endpoints
-        self._logged = {id_: logged for id_, logged in self._logged.items() if id_ in endpoints}
-        if self._version < FIRST_AFFECTED or not self._logged:
-            self._cluster.alarms.clear(ALARM)
-            return
-        # Prefer a resolver of the site, because it still answers while meshd is down.
-        resolver = [*self._cluster.part(Resolver).redirected, *NAME_SERVERS][0]
-        hint = (
-            f'add "dns": ["{resolver}"] to /etc/docker/daemon.json and restart Docker, '
-            f"or recreate the containers with --dns {resolver}"
+
+def alarm(failing: Sequence[Failing]) -> Alarm | None:
+    """Return the alarm for these containers, or None if there are none."""
+    # The two groups need different remedies, so the alarm names one group at a time.
+    group = sorted([each for each in failing if not each.has_proxy] or failing)
+    if not group:
+        return None
+    names = ", ".join(each.name for each in group[:SHOWN_MAX])
+    names += f" and {len(group) - SHOWN_MAX} more" if len(group) > SHOWN_MAX else ""
+    symptom, first = f"Docker containers cannot resolve the cluster's names ({names})", group[0]
+    if first.has_proxy:
+        return ALARM(
+            f"{symptom}: a query to {DOCKER_RESOLVER} gets no answer from meshd",
+            "look for the cause, such as a firewall in the container",
+            remedy=shell.command("meshctl", "trace", first.name, f"{first.name}.{DOMAIN}"),
         )
-        for id_, logged in self._logged.items():
-            if not logged:
-                log.warning(WILL_FAIL, container=endpoints[id_].name, hint=hint)
-                self._logged[id_] = True
-        self._cluster.alarms.report(
-            ALARM(
-                "some Docker containers cannot resolve the names of other hosts' containers, because Docker "
-                f"{FIRST_AFFECTED} and later send their DNS queries from the host",
-                hint,
-            )
-        )
+    cause = f"failed: {first.error}" if first.error else "is not running"
+    return ALARM(
+        f"{symptom}: Docker does not forward their queries to meshd, and the unit meshd-docker-names {cause}",
+        f"recreate them with --dns {NAME_SERVERS[0]}, or change Docker's settings",
+        remedy="meshctl docker dns",
+    )

@@ -19,13 +19,13 @@ from meshd.addresses.per_family import who_has
 from meshd.dns.server import Resolver
 from meshd.docker import binding as docker
 from meshd.docker import protocol as cnm
-from meshd.docker.containernames import ContainerNames
+from meshd.docker.dnsproxies import SANDBOX_PREFIX, DnsProxies
 from meshd.endpoints import amend, reserved
 from meshd.endpoints.adoption import Adoption
 from meshd.endpoints.attach import attach
 from meshd.endpoints.detach import detach, detach_ahead, release_vanished
 from meshd.endpoints.interface import default_routes, routes_inside
-from meshd.endpoints.request import Attached, AttachRequest, check
+from meshd.endpoints.request import AttachRequest, check
 from meshd.errors import BadRequest, InUse, NotFound
 from meshd.http.body import convert, decode
 from meshd.model import UNKNOWN_NETNS, Endpoint, EndpointId, Item, Network, Subnet, text_id, text_ip, text_mac
@@ -76,8 +76,6 @@ async def not_in_swarm(_cluster: Cluster, _ask: cnm.Empty) -> None:
 async def create_network(cluster: Cluster, ask: cnm.CreateNetwork) -> None:
     """Map a new Docker network permanently to a meshd network."""
     await docker.bind(cluster, _wanted(ask))
-    if cnm.IPV4 in (ask.Options or {}):
-        cluster.part(ContainerNames).dns_warning.docker_is_at_least(28)
 
 
 def _wanted(ask: cnm.CreateNetwork) -> CreateArguments:
@@ -140,7 +138,6 @@ async def create_endpoint(cluster: Cluster, ask: cnm.CreateEndpoint) -> cnm.Crea
     finally:
         if kept is not None:
             reserved.free(cluster, network.id, kept.endpoint)
-    _check_resolvers(cluster, found, ask)
     has = {len(ip): f"{text_ip(ip)}/{layout.length_of(ip)}" for ip in found.endpoint.ips}
     # Return no MAC for an ipvlan: Docker would set it on the device, which the kernel refuses.
     fixed_mac = networks.facts(network).driver == "ipvlan"
@@ -151,16 +148,6 @@ async def create_endpoint(cluster: Cluster, ask: cnm.CreateEndpoint) -> cnm.Crea
             MacAddress="" if given.MacAddress or fixed_mac else text_mac(found.endpoint.mac),
         )
     )
-
-
-def _check_resolvers(cluster: Cluster, found: Attached, ask: cnm.CreateEndpoint) -> None:
-    """Warn if the container will not find the cluster's names."""
-    network, warning = networks.facts(found.network), cluster.part(ContainerNames).dns_warning
-    # Do not warn on an internal network, for which Docker never reports the configured DNS servers. Nor on a
-    # macvlan or ipvlan network, whose containers do not use meshd's name server.
-    if not (network.internal or network.driver in LAN_DRIVERS or (ask.Options or {}).get(cnm.DNS_SERVERS)):
-        warning.inherits_resolvers(found.id)
-    warning.review()
 
 
 def _options(ask: cnm.CreateEndpoint) -> dict[str, object]:
@@ -226,7 +213,6 @@ async def delete_endpoint(cluster: Cluster, ask: cnm.OfEndpoint) -> cnm.Empty:
     # container has stopped, until the detach has succeeded. The periodic job in abandoned.py releases the
     # endpoints that remain in that set.
     cluster.locks.left.discard(id_)
-    cluster.part(ContainerNames).dns_warning.review()
     return cnm.Empty()
 
 
@@ -260,7 +246,9 @@ async def join(cluster: Cluster, ask: cnm.Join) -> cnm.Joined:
     """Return the device that dockerd must move into the container, and the container's routes."""
     id_ = live_endpoint(cluster, ask.NetworkID, ask.EndpointID)
     cluster.locks.left.discard(id_)
-    await amend.place(cluster, id_, f"docker:{ask.SandboxKey}")
+    await amend.place(cluster, id_, SANDBOX_PREFIX + ask.SandboxKey)
+    await cluster.part(DnsProxies).prepare(ask.SandboxKey)
+    live_endpoint(cluster, ask.NetworkID, ask.EndpointID)  # it may have been detached meanwhile
     endpoint = cluster.endpoints[id_]
     network = networks.facts(networks.by_id(cluster, endpoint.network))
     gateway = {4: "", 6: ""}

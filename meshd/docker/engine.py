@@ -29,7 +29,6 @@ ALIASES_MAX = 64  # the most aliases that an endpoint's record (model.Endpoint) 
 
 T = TypeVar("T")
 NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,62}")
-SERVER = re.compile(rb"Docker/(\d{1,4})\.")  # extracts Docker's major version from a response's Server header
 FILTERS = (
     '{"type":["network","container"],'
     '"event":["create","destroy","connect","start","rename","health_status","pause","unpause","kill","die"]}'
@@ -52,7 +51,7 @@ class ContainerFacts(msgspec.Struct, frozen=True, omit_defaults=True):
     endpoint: str  # Docker's id for the endpoint; "" if the facts are only meant for labelstore.py
     name: str = ""  # the endpoint's new name, or "" to keep its current name
     aliases: tuple[str, ...] = ()
-    docker: int = 0  # the engine's major version, 0 if unknown
+    sandbox: tuple[str, str] | None = None  # the container's id, and the path of its network namespace
     # The labels for meshd that were set on the container rather than inherited from its image. None if the
     # image's labels could not be read.
     labels: dict[str, str] | None = {}
@@ -75,12 +74,23 @@ class Plugged(msgspec.Struct, frozen=True):
     DNSNames: list[str] | None = None
     DriverOpts: dict[str, str] | None = None
     MacAddress: str = ""
+    NetworkID: str = ""
+    IPAddress: str = ""
+    GlobalIPv6Address: str = ""
+    Links: list[str] | None = None  # from --link, as "NAME:ALIAS"
 
 
 class Settings(msgspec.Struct, frozen=True):
-    """A container's networks by name."""
+    """A container's networks by name, and the path of its network namespace."""
 
     Networks: dict[str, Plugged] | None = None
+    SandboxKey: str = ""
+
+
+class HostSettings(msgspec.Struct, frozen=True):
+    """The options of `docker run` that concern the host."""
+
+    Dns: list[str] | None = None
 
 
 class Configuration(msgspec.Struct, frozen=True):
@@ -117,6 +127,7 @@ class Container(msgspec.Struct, frozen=True):
     Image: str = ""
     Config: Configuration = Configuration()
     State: Status = Status()
+    HostConfig: HostSettings = HostSettings()
 
 
 class Listed(msgspec.Struct, frozen=True):
@@ -183,11 +194,11 @@ async def follow(path: str) -> AsyncGenerator[list[ContainerFacts], None]:
     """
     running: dict[str, _Running] = {}
     async with await trio.open_unix_socket(path) as stream:
-        events = _Exchange(stream)
-        version = await events.ask(f"/events?filters={quote(FILTERS)}")
+        events = Exchange(stream)
+        await events.ask(f"/events?filters={quote(FILTERS)}")
         yield []
-        for listed in await _get(path, "/containers/json", list[Listed]):
-            running[listed.Id] = await _inspect(path, listed.Id, version)
+        for listed in await get(path, "/containers/json", list[Listed]):
+            running[listed.Id] = await _inspect(path, listed.Id)
             yield running[listed.Id].endpoints
         for facts in await _inventory(path):
             yield [facts]
@@ -207,7 +218,7 @@ async def follow(path: str) -> AsyncGenerator[list[ContainerFacts], None]:
                     if event.container in running:
                         yield running[event.container].signalled(event.Actor.Attributes.get("signal", ""))
                 elif event.container:
-                    found = await _inspect(path, event.container, version)
+                    found = await _inspect(path, event.container)
                     # No later event may follow, so a failed inspection must not leave the container paused.
                     if event.Action == "unpause" and not found.endpoints:
                         found = running.get(event.container, found).unpaused()
@@ -222,7 +233,7 @@ async def _inventory(path: str) -> list[ContainerFacts]:
     Returns [] if Docker cannot list them, for example because there are thousands.
     """
     try:
-        listed = await _get(path, "/containers/json?all=true", list[Listed])
+        listed = await get(path, "/containers/json?all=true", list[Listed])
     except (Refused, trio.TooSlowError):
         return []
     labelled = [each for each in listed if _is_labelled(each.Labels)]
@@ -234,15 +245,14 @@ async def _inventory(path: str) -> list[ContainerFacts]:
     return [*found, ContainerFacts("", existing=tuple(each.Id for each in labelled))]
 
 
-async def _inspect(path: str, container: str, version: int) -> _Running:
+async def _inspect(path: str, container: str) -> _Running:
     """Inspect a container. The result lists no endpoints if the container is gone or Docker times out."""
     try:
-        found = await _get(path, f"/containers/{quote(container, safe='')}/json", Container)
+        found = await get(path, f"/containers/{quote(container, safe='')}/json", Container)
     except Refused:
         return _Running([])
-    except trio.TooSlowError:  # dockerd is stuck starting or stopping the container, perhaps for ever
-        why = f"no answer within {ANSWER_S:g} s"
-        log.info("could not name the container's endpoint", container=container, error=why)
+    except trio.TooSlowError as error:  # dockerd is stuck starting or stopping it, perhaps for ever
+        log.info("could not name the container's endpoint", container=container, error=why(error))
         return _Running([])
     status = found.State.Health.Status if found.State.Health else ""
     checked = status if status in HEALTH else ""
@@ -253,9 +263,10 @@ async def _inspect(path: str, container: str, version: int) -> _Running:
     paused = found.Name.removeprefix("/") if found.State.Paused else ""
     unhealthy = found.Name.removeprefix("/") if checked == Health.UNHEALTHY else ""
     health = Health.PAUSED if paused else checked
+    sandbox = (container, found.NetworkSettings.SandboxKey) if found.NetworkSettings.SandboxKey else None
     endpoints = [
         ContainerFacts(
-            each.EndpointID, *_names(found, each), version, labels, health, each.MacAddress, paused,
+            each.EndpointID, *_names(found, each), sandbox, labels, health, each.MacAddress, paused,
             unhealthy, labelled,
         )
         for each in (found.NetworkSettings.Networks or {}).values()
@@ -274,7 +285,7 @@ def _is_labelled(labels: dict[str, str] | None) -> bool:
 async def _image_labels(path: str, image_id: str) -> dict[str, str] | None:
     """Return an image's labels, or None if Docker does not report them."""
     try:
-        image = await _get(path, f"/images/{quote(image_id, safe=':')}/json", Image)
+        image = await get(path, f"/images/{quote(image_id, safe=':')}/json", Image)
     except (Refused, trio.TooSlowError):
         return None
     return (image.Config.Labels if image.Config else None) or {}
@@ -315,15 +326,28 @@ def _names(container: Container, plugged: Plugged) -> tuple[str, tuple[str, ...]
     return "" if "name" in options or not NAME.fullmatch(name) else name, tuple(aliases[:ALIASES_MAX])
 
 
-async def _get(path: str, what: str, form: type[T]) -> T:
+def why(error: BaseException) -> str:
+    """Describe an error of a request, for the operator."""
+    if isinstance(error, trio.TooSlowError):
+        return f"no answer within {ANSWER_S:g} s"
+    return getattr(error, "strerror", None) or str(error) or "the connection broke"
+
+
+async def get(path: str, what: str, form: type[T]) -> T:
+    """Fetch and decode a JSON document. Raises UNANSWERED, trio.TooSlowError."""
+    return msgspec.json.decode(await fetch(path, what), type=form)
+
+
+async def fetch(path: str, what: str) -> bytes:
+    """Fetch ``what`` from the engine whose socket is at ``path``. Raises UNANSWERED, trio.TooSlowError."""
     with trio.fail_after(ANSWER_S):
         async with await trio.open_unix_socket(path) as stream:
-            exchange = _Exchange(stream)
+            exchange = Exchange(stream)
             await exchange.ask(what)
-            return msgspec.json.decode(await exchange.body(), type=form)
+            return await exchange.body()
 
 
-class _Exchange:
+class Exchange:
     """One request to the engine, on its own connection.
 
     Raises OSError, Refused, h11.RemoteProtocolError, trio.BrokenResourceError.
@@ -333,8 +357,8 @@ class _Exchange:
         self._stream = stream
         self._http = h11.Connection(h11.CLIENT)
 
-    async def ask(self, path: str) -> int:
-        """Send the request and read the headers. Return the engine's major version, or 0 if unknown."""
+    async def ask(self, path: str) -> None:
+        """Send the request and read the headers."""
         headers = [("Host", "docker"), ("Connection", "close")]
         request = self._http.send(h11.Request(method="GET", target=path, headers=headers))
         with trio.fail_after(ANSWER_S):
@@ -342,10 +366,9 @@ class _Exchange:
             head = await self._event()
         if not isinstance(head, h11.Response) or head.status_code != 200:
             raise Refused(f"{path} answered {getattr(head, 'status_code', 'nothing')}")
-        version = SERVER.match(dict(head.headers).get(b"server", b""))
-        return int(version[1]) if version else 0
 
     async def body(self) -> bytes:
+        """Read the whole response body."""
         found = bytearray()
         while isinstance(event := await self._event(), h11.Data):
             found += event.data

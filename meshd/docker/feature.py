@@ -6,6 +6,7 @@ from meshd.diagnose import paused
 from meshd.docker.containernames import ContainerNames
 from meshd.docker.describe import may_be_dockers
 from meshd.docker.networksync import NetworkSync
+from meshd.docker.routes import ROUTES
 from meshd.feature import Feature
 from meshd.hosts import queries
 from meshd.model import Attachment, Kind
@@ -20,6 +21,7 @@ def _hooks(cluster: Cluster) -> Hooks:
     def attachment_changed(change: Change) -> None:
         if isinstance(change.body, Attachment) and may_be_dockers(change.body):
             names.wanted.set()
+        names.proxies.changed()
 
     async def unpause(body: bytes) -> str:
         container = names.describer.paused.get(queries.read(body, bytes))
@@ -35,9 +37,9 @@ def _hooks(cluster: Cluster) -> Hooks:
         Kind.LOCAL_NETWORK: sync.network_changed,
         Kind.DOCKER_NETWORK: sync.docker_changed,
     }
-    jobs = [Job(sync.start_if_due), Job(names.describer.review)]
+    jobs = [Job(sync.start_if_due), Job(names.describer.review), Job(names.review)]
     return Hooks(
-        parts=[names, sync],
+        parts=[names, names.proxies, sync],
         on_record=on_record,
         tasks=[names.run],
         jobs=jobs,
@@ -45,4 +47,4 @@ def _hooks(cluster: Cluster) -> Hooks:
     )
 
 
-FEATURE = Feature(_hooks)
+FEATURE = Feature(_hooks, ROUTES)

@@ -14,7 +14,6 @@ from typing import NamedTuple
 from meshd.addresses.per_family import who_has
 from meshd.docker import binding
 from meshd.docker import protocol as cnm
-from meshd.docker.containernames import ContainerNames
 from meshd.docker.driver import own_options
 from meshd.docker.engine import NAME
 from meshd.endpoints import reserved
@@ -145,9 +144,7 @@ async def request_address(cluster: Cluster, ask: cnm.RequestAddress) -> dict[str
         want = None if wanted is None else wanted.packed
         if want is not None:
             await _give_up(cluster, item, want)
-        found = await reserved.reserve(
-            cluster, item, pool.subnet, want, pool.range, _container_name(cluster, ask)
-        )
+        found = await reserved.reserve(cluster, item, pool.subnet, want, pool.range, _container_name(ask))
         ip = next(ip for ip in found.allotted.ips if len(ip) * 8 == pool.subnet.max_prefixlen)
         given = ipaddress.ip_address(ip)
         # If the pool is full, the address is from another subnet of the network, whose prefix length may
@@ -156,13 +153,10 @@ async def request_address(cluster: Cluster, ask: cnm.RequestAddress) -> dict[str
     return {"Address": f"{given}/{length}", "Data": {}}
 
 
-def _container_name(cluster: Cluster, ask: cnm.RequestAddress) -> str:
+def _container_name(ask: cnm.RequestAddress) -> str:
     """Return the container's name, or "" if Docker does not pass it or it is not a valid endpoint name."""
     name = (ask.Options or {}).get(cnm.CONTAINER_NAME)
-    if not isinstance(name, str):
-        return ""
-    cluster.part(ContainerNames).dns_warning.docker_is_at_least(29)
-    return name if NAME.fullmatch(name) else ""
+    return name if isinstance(name, str) and NAME.fullmatch(name) else ""
 
 
 def _wanted(text: str, subnet: Prefix) -> Ip | None:

@@ -1,24 +1,29 @@
-"""The program behind meshd-docker-names@.service, which sends Docker's container names to the daemon.
+"""The program behind meshd-docker-names@.service, which does what the daemon may not do for Docker.
 
-The program runs as root, because querying Docker needs that, and it accepts no input. It writes one line of
-JSON per container and exits when its connection closes. Putting the daemon into the docker group would need
-less code. But that would make the daemon equivalent to root, and meshd.service would not start on hosts
-without that group.
+The program runs as root, because querying Docker and entering containers' network namespaces need that. It
+writes one line of JSON per container to its connection, and exits when the connection closes. Its only input
+is the link on which the daemon asks for DNS sockets (dnshelper.py). Putting the daemon into the docker group
+would need less code. But that would make the daemon equivalent to root, and meshd.service would not start on
+hosts without that group.
 """
 
 import contextlib
+import resource
 import socket
 
 import msgspec
 import trio
 
-from meshd.docker import engine
+from meshd.docker import engine, helperlink
+from meshd.docker.dnshelper import DnsHelper
 
 RETRY_S = 5.0
 
 
 def main(engines: str) -> None:
-    """Send container names from Docker's socket at ``engines`` to the daemon, whose connection is stdin."""
+    """Serve the daemon, whose connection is stdin. ``engines`` is the path of Docker's socket."""
+    with contextlib.suppress(OSError, ValueError):  # each container takes three file descriptors
+        resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
     trio.run(send, engines, socket.socket(fileno=0))
 
 
@@ -28,7 +33,7 @@ async def send(engines: str, to: socket.socket) -> None:
         trio.SocketStream(trio.socket.from_stdlib_socket(to)) as stream,
         trio.open_nursery() as nursery,
     ):
-        nursery.start_soon(_until_gone, stream, nursery.cancel_scope)
+        nursery.start_soon(_until_gone, engines, stream.socket, nursery.cancel_scope)
         while True:
             with contextlib.suppress(*engine.UNANSWERED, trio.TooSlowError):
                 async with contextlib.aclosing(engine.follow(engines)) as told:
@@ -37,8 +42,10 @@ async def send(engines: str, to: socket.socket) -> None:
             await trio.sleep(RETRY_S)
 
 
-async def _until_gone(stream: trio.SocketStream, scope: trio.CancelScope) -> None:
-    with contextlib.suppress(trio.BrokenResourceError):
-        while await stream.receive_some(1):
-            pass  # input is ignored
+async def _until_gone(engines: str, connection: trio.socket.SocketType, scope: trio.CancelScope) -> None:
+    with contextlib.suppress(ConnectionError):
+        _, passed = await helperlink.receive(connection)  # an earlier daemon passes nothing before it goes
+        for sock in passed:
+            with trio.socket.from_stdlib_socket(sock) as channel:
+                await DnsHelper(channel, engines).run()
     scope.cancel()

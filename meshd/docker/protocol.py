@@ -121,7 +121,6 @@ class ReleaseAddress(msgspec.Struct, frozen=True):
 
 
 GENERIC = "com.docker.network.generic"
-IPV4 = "com.docker.network.enable_ipv4"  # an option of CreateNetwork that only Docker 28 and later send
 IPV6 = "com.docker.network.enable_ipv6"
 INTERNAL = "com.docker.network.internal"
 PORTMAP = "com.docker.network.portmap"
@@ -129,8 +128,6 @@ PORTMAP = "com.docker.network.portmap"
 IPV4_GATEWAY_ONLY = "com.docker.network.driver.private.no_proxy_6to4"
 # An option of RequestAddress that only Docker 29 and later send.
 CONTAINER_NAME = "com.docker.network.endpoint.name"
-# Docker sets this option only if --dns or daemon.json names DNS servers.
-DNS_SERVERS = "com.docker.network.endpoint.dnsservers"
 IFNAME = "com.docker.network.endpoint.ifname"
 GATEWAY = "com.docker.network.gateway"
 REQUEST_TYPE = "RequestAddressType"

@@ -26,6 +26,9 @@ An unprivileged process cannot listen on port 53. While the daemon is down, the 
 instead.
 """
 
+DOCKER_RESOLVER = "127.0.0.11"
+"""The address of Docker's embedded DNS server in each container."""
+
 NAME_TABLE = 7953
 """The routing table with the routes into internal networks, which the main table lacks.
 

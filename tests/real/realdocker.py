@@ -230,20 +230,21 @@ class Engine:
         return [each for each in found if each["runtime"] == "docker"]
 
     @contextmanager
-    def names_are_read(self) -> Iterator[None]:
-        """Do what meshd-docker-names.socket does: start its program for each connection of the daemon's."""
-        config = self.dir / "names.toml"
-        config.write_text(f'[docker]\nsocket = "{self.socket}"\n')
-        argv = [sys.executable, "-m", "meshd", "--config", str(config), "--docker-names"]
-        with self._activated("docker-names.sock", lambda peer: subprocess.Popen(argv, stdin=peer)):
-            yield
+    def names_are_read(self) -> Iterator[list[subprocess.Popen[bytes]]]:
+        """Do what meshd-docker-names.socket does: start its program for each connection of the daemon's.
 
-    @contextmanager
-    def claims_version(self, major: int) -> Iterator[None]:
-        """Take the place of meshd-docker-names.socket, and tell the daemon only that Docker has this version."""
-        argv = ["echo", json.dumps([{"endpoint": "", "docker": major}])]
-        with self._activated("docker-names.sock", lambda peer: subprocess.Popen(argv, stdout=peer)):
-            yield
+        Yields the list of the programs that were started.
+        """
+        config, started = self.dir / "names.toml", []
+        config.write_text(f'[docker]\nsocket = "{self.socket}"\n')
+
+        def start(peer: socket.socket) -> subprocess.Popen[bytes]:
+            argv = self._argv(sys.executable, "-m", "meshd", "--config", str(config), "--docker-names")
+            started.append(subprocess.Popen(argv, stdin=peer))
+            return started[-1]
+
+        with self._activated("docker-names.sock", start):
+            yield started
 
     @contextmanager
     def networks_are_synced(self) -> Iterator[None]:

@@ -13,25 +13,10 @@ from meshctl.lab.cluster import Lab
 from meshctl.lab.host import wait_for
 from tests.lab import dnssite
 from tests.lab.dnssite import ANSWERS, CLOSED, FIRST, FIRST6, SECOND
+from tests.support.getaddrinfo import C_SOURCE
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 
-C_SOURCE = r"""
-#include <netdb.h>
-#include <stdio.h>
-
-int main(int count, char **names) {
-    for (int i = 1; i < count; i++) {
-        struct addrinfo hints = {.ai_socktype = SOCK_STREAM}, *found;
-        char text[64];
-        if (getaddrinfo(names[i], NULL, &hints, &found) == 0)
-            for (; found; found = found->ai_next)
-                if (!getnameinfo(found->ai_addr, found->ai_addrlen, text, 64, NULL, 0, NI_NUMERICHOST))
-                    printf("%s ", text);
-        puts("");
-    }
-}
-"""
 GO_SOURCE = """
 package main
 

@@ -1,10 +1,12 @@
 """``meshctl docker``: creates and removes the Docker networks that stand for the cluster's networks."""
 
+import contextlib
 import json
 import re
 import shlex
 import subprocess
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 
 import click
@@ -15,6 +17,7 @@ from meshctl.errors import Failed, NotFound, WrongUsage
 from meshctl.group import Group, exactly_one
 from meshctl.params import NETWORK, WORD
 from meshctl.report import note, report
+from meshctl.setup import dockerdns
 from meshctl.table import printable
 
 BUILT_IN = ("bridge", "none", "host")
@@ -62,6 +65,7 @@ def create(
     names = _missing(client, _docker_networks(host)) if every else networks
     if not names:
         note("Docker already has all networks")
+    _check_dns(client)
     batch.for_each(
         ctx,
         names,
@@ -127,6 +131,47 @@ def sync(ctx: click.Context, host: str | None) -> None:
         attempt("created", name, lambda name: _create(client.get("networks", name), host, None), name)
     ctx.obj.emit(done, lambda: [f"{verb} {name}" for verb, names in done.items() for name in names])
     ctx.exit(status)
+
+
+@docker.command()
+@click.option(
+    "--file",
+    "path",
+    type=click.Path(dir_okay=False, path_type=Path),
+    help="Docker's settings.  [default: the running dockerd's --config-file, or /etc/docker/daemon.json]",
+)
+@click.pass_context
+def dns(ctx: click.Context, path: Path | None) -> None:
+    """Make Docker forward its containers' DNS queries to meshd.
+
+    This is needed only on a host that cannot run the unit meshd-docker-names. It sets "dns" in Docker's
+    daemon.json to the host's resolvers followed by meshd's name server, and keeps all other settings. Restart
+    Docker afterwards.
+    """
+    path, resolvers, changed = dockerdns.configure(path, ctx.obj.client.get("docker", "dns")["resolvers"])
+    said = f"set dns to {' '.join(resolvers)} in {path}"
+    if not changed:
+        said = f"{path} already has dns {' '.join(resolvers)}; nothing was changed"
+    ctx.obj.emit(
+        {"file": str(path), "dns": resolvers, "changed": changed},
+        lambda: [
+            said,
+            "the setting applies once Docker and its containers restart: systemctl restart docker",
+        ],
+    )
+
+
+def _check_dns(client: Client) -> None:
+    """Print a note if Docker's containers may not resolve the cluster's names."""
+    with contextlib.suppress(Failed):  # an earlier daemon lacks the route
+        found = client.get("docker", "dns")
+        if found.get("problem"):
+            note(found["problem"])
+        elif found.get("helper") is False:
+            note(
+                "meshd cannot reach the unit meshd-docker-names, so containers may not resolve the cluster's "
+                "names; start meshd-docker-names.socket, or on a host without systemd run: meshctl docker dns"
+            )
 
 
 def _create(found: dict[str, Any], host: str | None, name: str | None) -> dict[str, Any]:

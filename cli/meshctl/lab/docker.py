@@ -33,7 +33,7 @@ systemd-socket-activate --inetd --accept --listen /run/meshd/docker-names.sock \
 echo '{}' >/run/docker.json
 export DOCKER_RAMDISK=1  # pivot_root fails if this machine runs from a ramdisk
 exec dockerd --config-file /run/docker.json --data-root /run/docker-data --storage-driver vfs \
-  --exec-opt native.cgroupdriver=cgroupfs --cgroup-parent "/$2" --dns 169.254.53.53
+  --exec-opt native.cgroupdriver=cgroupfs --cgroup-parent "/$2"
 """
 """A shell script that starts dockerd. Its arguments are meshd's Python and the name of the host's cgroup.
 

@@ -138,11 +138,13 @@ def write_new(directory: Path, files: list[NewFile]) -> None:
         raise not_written(directory, error, "--config-dir") from None
 
 
-def put(path: Path, content: bytes, mode: int) -> bool:
-    """Replace a file atomically, and return whether it changed. Raises OSError."""
+def put(path: Path, content: bytes, mode: int, owner: tuple[int, int] | None = None) -> bool:
+    """Replace a file atomically, and return whether it changed. ``owner`` is (uid, gid). Raises OSError."""
     if path.is_file() and stat.S_IMODE(path.stat().st_mode) == mode and path.read_bytes() == content:
         return False
     with _draft(path, content, mode) as draft:
+        if owner is not None:
+            os.chown(draft, *owner)
         draft.rename(path)
     return True
 

@@ -238,7 +238,7 @@ async def test_the_cache_is_bounded_in_bytes_and_oversized_queries_are_refused(r
     await rig.start()
     for size in range(4000, 4020):
         assert await rig.ask("client1", options=[dns.edns.GenericOption(12, bytes(size))]) == [CLIENT]
-        assert len(rig.resolver._directory.replies) <= 3
+        assert len(rig.resolver.directory.replies) <= 3
     assert await rig.ask("client1", options=[dns.edns.GenericOption(12, bytes(5000))]) == "REFUSED"
 
 

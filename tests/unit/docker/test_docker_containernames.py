@@ -18,6 +18,7 @@ from meshd.docker import containernames, namesender
 from meshd.docker.containernames import ContainerNames
 from meshd.docker.engine import BODY_MAX_BYTES
 from meshd.endpoints import amend
+from meshd.endpoints.detach import detach
 from meshd.endpoints.request import AttachRequest, Netns
 from meshd.errors import Unavailable
 from meshd.model import UNKNOWN_NETNS
@@ -202,8 +203,8 @@ async def test_an_engine_that_is_away_or_breaks_off_is_followed_again(autojump_c
     async with site() as (cluster, engine, nursery):
         names = ContainerNames(cluster)
         nursery.start_soon(names.run)
-        await trio.sleep(3 * containernames.RETRY_S)
-        assert cluster.alarms == {}  # an engine that is not there is no trouble
+        await trio.sleep(2 * containernames.RETRY_S)
+        assert cluster.alarms == {}  # a restart of the engine raises no alarm
         engine.containers["c1"] = shown("/web")
         await nursery.start(engine.serve)
         await until(lambda: named(cluster)[0] == "web")
@@ -299,18 +300,21 @@ async def test_without_the_setting_a_program_of_its_own_reads_the_names_once_the
 @pytest.fixture
 def sender(monkeypatch):
     """What the sender says on each connection before it falls silent, or the error of connecting."""
-    said = []
+    said, open_ends = [], []
 
     async def connect(_path):
         what = said.pop(0) if said else b""
         if isinstance(what, Exception):
             raise what
-        ours, theirs = trio.testing.memory_stream_pair()
-        await theirs.send_all(what)
-        return ours
+        ours, theirs = socket.socketpair()
+        open_ends.append(theirs)
+        theirs.sendall(what)
+        return trio.SocketStream(trio.socket.from_stdlib_socket(ours))
 
     monkeypatch.setattr(trio, "open_unix_socket", connect)
-    return said
+    yield said
+    for each in open_ends:
+        each.close()
 
 
 WEB = f'[{{"endpoint":"{EP}","name":"web"}}]\n'.encode()
@@ -362,3 +366,38 @@ async def test_names_are_read_once_docker_has_an_endpoint_and_given_to_its_own_a
     assert sorted(
         (cluster.attachments[id_].owner[:3], each.name) for id_, each in cluster.endpoints.items()
     ) == [("cni", "old"), ("doc", "web")]
+
+
+@pytest.mark.parametrize(
+    ("trouble", "why"),
+    [
+        (FileNotFoundError(2, "No such file or directory"), "No such file or directory"),
+        (PermissionError(13, "Permission denied"), "Permission denied"),
+        (b"", "no answer within 10 s"),
+    ],
+    ids=["stopped", "closed to the daemon", "hung"],
+)
+async def test_a_unit_that_cannot_be_reached_raises_an_alarm_until_it_answers(
+    autojump_clock, sender, trouble, why
+):
+    sender += [trouble] * 100
+    async with site() as (cluster, _, nursery):
+        cluster.settings = config.Settings()
+        nursery.start_soon(ContainerNames(cluster).run)
+        await trio.sleep(9)
+        assert cluster.alarms == {}
+        await trio.sleep(30)
+        assert f"the unit meshd-docker-names does not answer ({why})" in cluster.alarms["docker-names"]
+        sender[:] = [WEB]
+        await until(lambda: not cluster.alarms)
+
+
+async def test_an_engine_that_stays_away_raises_an_alarm_only_while_docker_has_endpoints(autojump_clock):
+    async with site() as (cluster, engine, nursery):
+        names = ContainerNames(cluster)
+        nursery.start_soon(names.run)
+        await trio.sleep(30)
+        assert f"{engine.path}: No such file or directory; start Docker" in cluster.alarms["docker-names"]
+        await detach(cluster, *cluster.endpoints, force=True)
+        names.review()
+        assert cluster.alarms == {}

@@ -118,16 +118,13 @@ async def test_the_sender_tries_the_engine_again_and_ends_with_a_daemon_that_was
     assert unread == b'[]\n[{"endpoint":"e1","name":"web"}]\n'
 
 
-async def test_hostname_and_short_id_are_aliases_and_the_engines_version_is_passed_on(
-    autojump_clock, canned, monkeypatch
-):
+async def test_hostname_and_short_id_are_aliases(autojump_clock, canned, monkeypatch):
     monkeypatch.setattr(engine, "BODY_MAX_BYTES", 1000)
     names = b'"e1","Aliases":["www"],"DNSNames":["web","www","0123456789ab","rabbit1"]'
-    canned.answers["/events"] = b"HTTP/1.1 200 OK\r\nServer: Docker/28.3.1 (linux)\r\n\r\n"
     canned.answers["/containers/c1/json"] = OK + WEB.replace(b'"e1"', names)
     assert await followed() == [
         [],
-        [ContainerFacts("e1", "web", ("www", "0123456789ab", "rabbit1"), docker=28)],
+        [ContainerFacts("e1", "web", ("www", "0123456789ab", "rabbit1"))],
     ]
 
 

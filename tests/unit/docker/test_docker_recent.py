@@ -1,16 +1,9 @@
-"""The calls of Docker 28 and 29, shaped as moby's remote driver makes them. Debian 12 has only Docker 20.10."""
+"""The calls of Docker 28 and 29, shaped as moby's remote driver makes them."""
 
 import pytest
-from structlog.testing import capture_logs
 
 from meshd.docker import protocol as cnm
-from meshd.docker.containernames import ContainerNames
-from meshd.docker.dnswarning import ALARM
-from meshd.docker.engine import ContainerFacts
-from tests.support.world import World
-from tests.unit.docker.dockerd import EP, EP2, NET, NET2, Engine, blue, site
-
-BLUE = {"options": {"network": "blue"}, "ipam": {"network": "blue"}}
+from tests.unit.docker.dockerd import EP, EP2, NET, NET2, blue, site
 
 
 @pytest.mark.parametrize(
@@ -27,52 +20,6 @@ async def test_an_endpoint_is_named_after_the_container_that_asked_for_its_addre
     for _ in range(2):
         await engine.well("NetworkDriver.CreateEndpoint", create)
     assert [each for each, _ in engine.endpoints()] == [name]
-    assert ALARM.code in engine.cluster.alarms, "only Docker 29 passes the name"
-
-
-@pytest.mark.parametrize(
-    ("labels", "internal", "options", "warned"),
-    [
-        ({cnm.IPV4: True}, False, {}, True),
-        ({cnm.IPV4: True}, False, {cnm.DNS_SERVERS: ["192.0.2.53"]}, False),
-        ({cnm.IPV4: True}, True, {}, False),
-        ({}, False, {}, False),
-    ],
-)
-async def test_docker_28_gets_a_warning_while_a_container_without_resolvers_runs(
-    labels, internal, options, warned
-):
-    engine = Engine(World().hosts[0])
-    await blue(engine.cluster, internal=internal)
-    await engine.create(**BLUE, **labels)
-    with capture_logs() as logs:
-        await engine.run(name="web", **options)
-        await engine.run(EP2, **{cnm.DNS_SERVERS: ["192.0.2.53"]})
-    assert [line["container"] for line in logs if "hint" in line] == (["web"] if warned else [])
-    assert (ALARM.code in engine.cluster.alarms) == warned
-    await engine.stop(release=False)
-    assert ALARM.code not in engine.cluster.alarms
-
-
-@pytest.mark.parametrize(("version", "warned"), [(27, False), (28, True)])
-async def test_on_a_network_of_an_earlier_docker_the_engines_version_decides(version, warned):
-    engine = await site()
-    await engine.run()
-    await engine.cluster.part(ContainerNames)._describe([ContainerFacts(EP, "web", docker=version)])
-    assert (ALARM.code in engine.cluster.alarms) == warned
-
-
-async def test_a_lower_bound_only_raises_the_version_but_the_engine_may_report_a_downgrade():
-    engine = await site()
-    await engine.run()
-    warning = engine.cluster.part(ContainerNames).dns_warning
-    warning.docker_is(28)
-    warning.docker_is_at_least(20)
-    warning.review()
-    assert engine.cluster.alarms[ALARM.code].endswith("--dns 169.254.53.53"), "the host has no resolver"
-    warning.docker_is(27)
-    warning.review()
-    assert ALARM.code not in engine.cluster.alarms
 
 
 async def test_an_interface_name_is_refused_since_docker_would_not_apply_it():

@@ -1,0 +1,159 @@
+"""The helper unit's end of the link to the daemon (helperlink.py). It carries out these requests:
+
+    intercept KEY   intercept the container's DNS queries now
+    await KEY       the same, but if the namespace does not exist yet, do so as soon as it appears
+    listeners KEY   pass the listening sockets, once the queries are intercepted
+    udp KEY         pass a socket whose queries reach Docker's resolver; likewise tcp
+    probe KEY       pass a socket whose queries are treated like the container's own
+    release KEY     stop intercepting
+    forwarders ID   list the resolvers to which Docker forwards a container's queries
+    ping            list the keys whose namespace Docker has dropped
+
+Docker 28 creates a container's namespace before it calls Join. Earlier versions create it afterwards, and
+make no further call before they start the container. But they first set up their resolver and move the
+interfaces, which takes several times as long as the helper needs.
+"""
+
+import contextlib
+import functools
+import math
+import socket
+from collections.abc import Sequence
+
+import msgspec
+import trio
+
+from meshd.docker import engine, helperlink, sandboxes
+from meshd.docker.helperlink import Described, EngineState, HelperError, Reply, Request
+from meshd.docker.intercept import Interception, identity
+
+POLL_S = 0.002
+APPEAR_S = 30.0  # how long "await" waits for a namespace
+RETRY_S = 1.0
+
+
+class DnsHelper:
+    """Serves one daemon. ``engine_socket`` is the path of Docker's socket."""
+
+    _nursery: trio.Nursery
+
+    def __init__(self, channel: trio.socket.SocketType, engine_socket: str) -> None:
+        self._channel, self._engine = channel, engine_socket
+        self._sending = trio.StrictFIFOLock()
+        self._open: dict[str, Interception] = {}
+        self._errors: dict[str, str] = {}  # why a key is not in ``_open``
+        # The namespaces that have yet to appear, each with a deadline and an event for the end of the wait.
+        self._awaited: dict[str, tuple[float, trio.Event]] = {}
+        self._poll = trio.Event()
+        self._closing = trio.CapacityLimiter(1)
+
+    async def run(self) -> None:
+        """Serve until the daemon disconnects. Raises OSError, msgspec.DecodeError."""
+        try:
+            async with trio.open_nursery() as nursery:
+                self._nursery = nursery
+                nursery.start_soon(self._describe)
+                nursery.start_soon(self._watch)
+                with contextlib.suppress(ConnectionError):
+                    while data := (await helperlink.receive(self._channel))[0]:
+                        await nursery.start(self._answer, msgspec.json.decode(data, type=Request))
+                nursery.cancel_scope.cancel()
+        finally:
+            for interception in self._open.values():
+                interception.close()
+
+    async def _answer(self, request: Request, task_status: trio.TaskStatus[None]) -> None:
+        # Trio resumes ``run`` only once this task waits, so requests take effect in order.
+        task_status.started()
+        with contextlib.ExitStack() as stack:
+            sockets: list[socket.socket] = []
+            try:
+                words = await self._carry_out(request, sockets)
+                reply = Reply(request.id, words=words)
+            except (*engine.UNANSWERED, trio.TooSlowError, HelperError) as error:
+                reply = Reply(request.id, engine.why(error))
+            await self._send(reply, [stack.enter_context(each) for each in sockets])
+
+    async def _carry_out(self, request: Request, sockets: list[socket.socket]) -> list[str] | None:
+        """Return the words of the reply, and add its sockets to ``sockets``."""
+        verb, key = request.verb, request.subject
+        if verb == "ping":
+            stale = [each for each, interception in self._open.items() if interception.is_stale()]
+            for each in stale:
+                self._release(each)
+            return stale
+        if verb == "forwarders":
+            return await sandboxes.forwarders(self._engine, request.subject)
+        if verb == "release":
+            self._release(key)
+        elif verb in ("intercept", "await"):
+            self._release(key)
+            self._awaited[key] = (
+                trio.current_time() + APPEAR_S if verb == "await" else -math.inf,
+                trio.Event(),
+            )
+            self._try(key)
+            self._poll.set()
+        else:
+            if key in self._awaited:
+                await self._awaited[key][1].wait()
+            if (found := self._open.get(key)) is None:
+                raise HelperError(self._errors.get(key, "the container has stopped"))
+            if verb == "listeners":
+                sockets += [each.dup() for each in found.listeners]
+            else:
+                kind = socket.SOCK_STREAM if verb == "tcp" else socket.SOCK_DGRAM
+                sockets.append(found.client(kind, bypass=verb != "probe"))
+        return None
+
+    async def _watch(self) -> None:
+        while True:
+            await self._poll.wait()
+            while self._awaited:
+                for key in [*self._awaited]:
+                    self._try(key)
+                await trio.sleep(POLL_S)
+            self._poll = trio.Event()
+
+    def _try(self, key: str) -> None:
+        if identity(key) is not None:
+            try:
+                self._open[key] = Interception(key)
+            except OSError as error:
+                self._errors[key] = f"{key}: {engine.why(error)}"
+        elif trio.current_time() < self._awaited[key][0]:
+            return
+        else:
+            self._errors[key] = f"the unit cannot see the network namespace {key}"
+        self._awaited.pop(key)[1].set()
+
+    def _release(self, key: str) -> None:
+        self._errors.pop(key, None)
+        if key in self._awaited:
+            self._awaited.pop(key)[1].set()
+        if key in self._open:
+            # Deleting a table blocks for tens of milliseconds, in which another container may start.
+            close = functools.partial(trio.to_thread.run_sync, limiter=self._closing)
+            self._nursery.start_soon(close, self._open.pop(key).close)
+
+    async def _describe(self) -> None:
+        while True:
+            trouble = "Docker closed the connection"
+            try:
+                async with contextlib.aclosing(sandboxes.follow(self._engine)) as changes:
+                    first = True
+                    async for some in changes:
+                        for news in [EngineState()] * first + [*map(Described, some)]:
+                            await self._send(news)
+                        first = False
+            except (*engine.UNANSWERED, trio.TooSlowError) as error:
+                trouble = engine.why(error)
+            await self._send(EngineState(f"{self._engine}: {trouble}"))
+            await trio.sleep(RETRY_S)
+
+    async def _send(self, message: msgspec.Struct, sockets: Sequence[socket.socket] = ()) -> None:
+        data = msgspec.json.encode(message)
+        if len(data) <= helperlink.MESSAGE_MAX_BYTES:  # only a container with a thousand aliases exceeds it
+            with contextlib.suppress(OSError):  # the daemon has gone, so ``run`` is about to return
+                async with self._sending:
+                    await helperlink.send(self._channel, data, sockets)

@@ -1,0 +1,308 @@
+"""Runs a DNS proxy in each Docker container that is on a meshd network, and checks that names resolve there.
+
+Docker's resolver forwards unknown names from the host (version 28 and later, or a resolver on the host's
+loopback interface), or not at all (internal networks). So meshd takes the container's queries before Docker's
+resolver does (intercept.py), answers those for cluster names, and passes on the rest (dns/proxy.py).
+"""
+
+import contextlib
+import errno
+from collections.abc import Awaitable, Callable
+from typing import NoReturn
+
+import structlog
+import trio
+
+from meshd.dns import message
+from meshd.dns.proxy import Proxy
+from meshd.dns.server import CONNECTIONS_MAX, Resolver
+from meshd.dns.shares import Shares
+from meshd.docker import dnswarning, engine, sandboxes
+from meshd.docker.helperlink import Described, EngineState, HelperError, HelperLink, Verb
+from meshd.docker.sandboxes import Sandboxes
+from meshd.model import EndpointId
+from meshd.runtime import wakeups
+from meshd.runtime.cluster import Cluster
+from meshd.state.networks.lan import LAN_DRIVERS
+
+log = structlog.get_logger("meshd.docker")
+
+SANDBOX_PREFIX = "docker:"  # precedes the sandbox's key in Attachment.netns_path
+
+BEAT_S = 1.0  # the interception survives two missed heartbeats (intercept.ALIVE_S)
+IDLE_BEAT_S = 30.0  # how often the helper is checked while no container needs it
+JOIN_S = 5.0  # how long a starting container waits for the helper, which may itself be starting
+DESCRIBED_S = 2.0  # how long a new container's first queries wait for Docker's description of it
+CHECK_S, RECHECK_S = 30.0, 3.0  # intervals of the check that names resolve, after a success and a failure
+DOCKERS_TYPES = (message.A, message.AAAA, message.PTR, message.MX)  # Docker forwards all other queries
+
+
+class _Container:
+    """A container with an endpoint on a meshd network. ``key`` is the path of its network namespace."""
+
+    def __init__(self, key: str, owner: "DnsProxies") -> None:
+        self.key, self._owner = key, owner
+        self.endpoints: frozenset[EndpointId] = frozenset()
+        self.id = ""  # Docker's id for the container, once it is known
+        self.life = trio.CancelScope()  # cancelled when the container has no endpoint left
+        self.session = trio.CancelScope()  # cancelled to start the proxy anew
+        self.starting = False  # whether Docker may have yet to create the namespace
+        self.intercepted = False  # whether the current helper has been asked to intercept its queries
+        self.proxy: Proxy | None = None
+        self.failures = 0  # consecutive checks in which it could not resolve cluster names
+        self.error = ""  # why the helper could not intercept its queries
+        self.forwarders: list[str] | None = None  # see sandboxes.forwarders; read only if there is no proxy
+        self.forwarders_known = False
+        self._waited = False
+
+    async def reply(self, request: bytes, *, tcp: bool) -> bytes | None:
+        """Return meshd's reply to a request, or None if Docker's resolver must answer."""
+        owner, directory = self._owner, self._owner.resolver.directory
+        if not self._waited:
+            await owner.until(lambda: self.key in owner.sandboxes.by_key or bool(owner.trouble), DESCRIBED_S)
+            self._waited = True
+        client, question = directory.container(self.endpoints), message.read(request)
+        if client is None:
+            return None
+        sandbox = owner.sandboxes.by_key.get(self.key)
+        # Docker 20.10 forwards queries from the host even for an internal network, so meshd answers them all.
+        # That is wrong if the container also has one of Docker's networks. It is needless with --dns, as
+        # Docker then forwards from inside the container, perhaps to a resolver on the internal network.
+        if client.internal and (not sandbox or sandbox.resolvers or len(sandbox.names) > len(self.endpoints)):
+            client = client._replace(internal=False)
+        if question is None:
+            return message.error(request, message.REFUSED) if client.internal else None
+        if sandbox and question.type in DOCKERS_TYPES and owner.sandboxes.resolves(sandbox, question.name):
+            return None
+        reply = directory.reply_to(client, question, tcp=tcp)
+        return None if reply is None else reply.pack(request)
+
+    async def socket(self, kind: Verb) -> trio.socket.SocketType:
+        """Open a socket in the container's network namespace. Raises OSError."""
+        try:
+            if self._owner.link is None:
+                raise HelperError("the unit has stopped")
+            return (await self._owner.link.sockets(kind, self.key))[0]
+        except HelperError as error:
+            raise OSError(errno.EIO, str(error)) from None
+
+
+class DnsProxies:
+    """Keeps a proxy in each container while the helper unit is connected (``serve``)."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self._cluster = cluster
+        self._containers: dict[str, _Container] = {}
+        # Docker's id and the sandbox's key for each endpoint's container, as Docker has reported them.
+        self._reported: dict[EndpointId, tuple[str, str]] = {}
+        self._connections = Shares(CONNECTIONS_MAX, trio.CancelScope.cancel)
+        self._changed, self._progress, self._beat_now = trio.Event(), trio.Event(), trio.Event()
+        self._joining: set[str] = set()
+        self.expected = False  # whether a starting container should wait for the helper
+        self.link: HelperLink | None = None
+        self.sandboxes = Sandboxes()
+        self.trouble = ""  # why the helper cannot reach Docker
+
+    @property
+    def resolver(self) -> Resolver:
+        """The daemon's name server."""
+        return self._cluster.part(Resolver)
+
+    def changed(self) -> None:
+        """Note that a local endpoint was added, moved into a container or removed."""
+        self._changed.set()
+
+    def reported(self, endpoints: list[EndpointId], sandbox: tuple[str, str]) -> None:
+        """Note which container has these endpoints. Those rebuilt from the kernel have no other record."""
+        if any(self._reported.get(each) != sandbox for each in endpoints):
+            self._reported |= dict.fromkeys(endpoints, sandbox)
+            self.changed()
+
+    def has_proxy(self, endpoint: EndpointId) -> bool:
+        """Return whether a proxy receives the queries of an endpoint's container."""
+        return any(each.proxy and endpoint in each.endpoints for each in self._containers.values())
+
+    async def prepare(self, key: str) -> None:
+        """Wait until the helper knows of a container that is joining a network, unless the helper is down."""
+
+        def is_ready() -> bool:
+            found = self._containers.get(key)
+            return not self.expected or (key not in self._joining and (not found or found.intercepted))
+
+        if self.expected:
+            self._joining.add(key)
+            self.changed()
+            await self.until(is_ready, JOIN_S)
+
+    async def until(self, holds: Callable[[], bool], seconds: float) -> None:
+        """Wait for at most ``seconds`` until a condition on this object holds."""
+        with trio.move_on_after(seconds):
+            while not holds():
+                await self._progress.wait()
+
+    def _notify(self) -> None:
+        self._progress.set()
+        self._progress = trio.Event()
+
+    def give_up(self) -> None:
+        """Note that the helper cannot be reached, so that starting containers do not wait for it."""
+        self.expected = False
+        self._notify()
+
+    async def run(self) -> None:
+        """Follow the containers until cancelled."""
+        await self.resolver.started.wait()
+        async with trio.open_nursery() as nursery:
+            while True:
+                self._changed = trio.Event()
+                wanted = self._wanted() if self.resolver.serves else {}
+                if wanted and not self._containers:
+                    self._beat_now.set()
+                for key in self._containers.keys() - wanted.keys():
+                    self._containers.pop(key).life.cancel()
+                for key, endpoints in wanted.items():
+                    if (container := self._containers.get(key)) is None:
+                        container = self._containers[key] = _Container(key, self)
+                        container.starting = key in self._joining
+                        nursery.start_soon(self._keep, container)
+                    container.endpoints = frozenset(endpoints)
+                    container.id = max(self._reported.get(each, ("", ""))[0] for each in endpoints)
+                self._joining.clear()
+                self._review()
+                self._notify()
+                await self._changed.wait()
+
+    def _wanted(self) -> dict[str, list[EndpointId]]:
+        """Return each container's endpoints by its key, except for containers that are only on the LAN."""
+        cluster = self._cluster
+        self._reported = {id_: each for id_, each in self._reported.items() if id_ in cluster.attachments}
+        found: dict[str, list[EndpointId]] = {}
+        for id_, attachment in cluster.attachments.items():
+            if id_ in self._reported:
+                found.setdefault(self._reported[id_][1], []).append(id_)
+            elif attachment.netns_path.startswith(SANDBOX_PREFIX):
+                found.setdefault(attachment.netns_path.removeprefix(SANDBOX_PREFIX), []).append(id_)
+
+        def uses_name_server(id_: EndpointId) -> bool:
+            endpoint = cluster.endpoints.get(id_)
+            network = cluster.networks.get(endpoint.network) if endpoint else None
+            return network is not None and network.driver not in LAN_DRIVERS
+
+        return {key: ids for key, ids in found.items() if any(map(uses_name_server, ids))}
+
+    async def serve(self, link: HelperLink) -> None:
+        """Use a connected helper until it exits. Raises trio.TooSlowError if it hangs."""
+        self.link = link
+        self._restart_all()
+        try:
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(self._beat, link)
+                await link.run(self._on_news)
+                nursery.cancel_scope.cancel()
+        finally:
+            self.link, self.sandboxes, self.trouble = None, Sandboxes(), ""
+            self._restart_all()
+
+    def _restart_all(self) -> None:
+        for container in self._containers.values():
+            container.intercepted, container.failures = False, 0
+            container.session.cancel()
+
+    def _on_news(self, news: Described | EngineState) -> None:
+        if isinstance(news, Described):
+            self.sandboxes.put(news.sandbox)
+        else:
+            self.sandboxes, self.trouble = Sandboxes(), news.error
+        self._notify()
+
+    async def _beat(self, link: HelperLink) -> NoReturn:
+        """Send heartbeats, but only while the helper answers: queries over TCP need sockets from it."""
+        while True:
+            self._beat_now = trio.Event()
+            with trio.fail_after(engine.ANSWER_S):
+                dropped = await link.ask("ping") or []
+            self.expected = True
+            for container in [*self._containers.values()]:
+                if container.key in dropped:
+                    container.session.cancel()
+                elif container.proxy is not None:
+                    await container.proxy.beat()
+            with trio.move_on_at(wakeups.after(BEAT_S if self._containers else IDLE_BEAT_S)):
+                await self._beat_now.wait()
+
+    async def _keep(self, container: _Container) -> None:
+        """Run a container's proxy, or check how the container fares without one, until it has left."""
+        with container.life:
+            while True:
+                with trio.CancelScope() as container.session:
+                    try:
+                        if self.link is not None:
+                            await self._run_proxy(container, self.link)
+                    except* HelperError as errors:
+                        container.error = str(errors.exceptions[0])
+                    except* Exception as errors:  # a bug here must not stop the daemon
+                        log.error("a container's DNS proxy failed", exc_info=errors)
+                    await trio.sleep(RECHECK_S)
+                    await self._check(container, lambda: self._reaches_name_server(container))
+                    await trio.sleep(0 if container.failures == 1 else CHECK_S)
+        if self.link is not None and container.key not in self._containers:
+            with trio.move_on_after(engine.ANSWER_S):
+                await self.link.ask("release", container.key)
+
+    async def _run_proxy(self, container: _Container, link: HelperLink) -> None:
+        def answered() -> None:
+            self.resolver.queries["answered"] += 1
+
+        await link.ask("await" if container.starting else "intercept", container.key)
+        container.intercepted, container.starting = True, False
+        self._notify()
+        udp, tcp = await link.sockets("listeners", container.key)
+        with udp, tcp:
+            container.proxy = proxy = Proxy(container, [udp, tcp], self._connections, answered)
+            container.error = ""
+            try:
+                async with trio.open_nursery() as nursery:
+                    nursery.start_soon(proxy.run)
+                    await trio.sleep(RECHECK_S)
+                    while True:
+                        await self._check(container, proxy.probe)
+                        await trio.sleep_until(wakeups.after(RECHECK_S if container.failures else CHECK_S))
+            finally:
+                container.proxy = None
+
+    async def _check(self, container: _Container, resolves: Callable[[], Awaitable[bool]]) -> None:
+        before = container.failures
+        container.failures = 0 if await resolves() else before + 1
+        if before or container.failures:
+            self._review()
+
+    async def _reaches_name_server(self, container: _Container) -> bool:
+        """Return False if Docker does not forward the queries of a container without a proxy to meshd."""
+        settings, resolver = self._cluster.settings.docker, self.resolver
+        client = resolver.directory.container(container.endpoints)
+        # Without a source of facts there is nothing to judge by, and the alarm docker-names says so.
+        with contextlib.suppress(*engine.UNANSWERED, trio.TooSlowError, HelperError):
+            if client is None or not container.id:
+                return True
+            if not container.forwarders_known:
+                if settings.names:
+                    container.forwarders = await sandboxes.forwarders(settings.socket, container.id)
+                elif self.link is not None:
+                    container.forwarders = await self.link.ask("forwarders", container.id)
+                else:
+                    return True
+                container.forwarders_known = True
+            endpoints = self._cluster.endpoints
+            ips = [ip for id_ in container.endpoints if id_ in endpoints for ip in endpoints[id_].ips]
+            return dnswarning.is_forwarded(resolver, container.forwarders, ips, internal=client.internal)
+        return True
+
+    def _review(self) -> None:
+        endpoints = self._cluster.endpoints
+        failing = [
+            dnswarning.Failing(min(names), each.proxy is not None, each.error if self.link else "")
+            for each in self._containers.values()
+            if each.failures > 1
+            and (names := [endpoints[id_].name for id_ in each.endpoints if id_ in endpoints])
+        ]
+        self._cluster.alarms.update(dnswarning.ALARM, dnswarning.alarm(failing))
