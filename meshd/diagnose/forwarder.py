@@ -14,10 +14,10 @@ from meshd.diagnose.causes import Place, Traffic
 from meshd.diagnose.facts import Seen, Step, Survey, Verdict
 from meshd.diagnose.trace import Lookup, TraceRequest
 from meshd.dns.server import Resolver
+from meshd.plan.names import DOCKER_RESOLVER as DOCKER
 from meshd.plan.names import NAME_SERVERS
 from meshd.runtime.cluster import Cluster
 
-DOCKER = "127.0.0.11"  # the address of Docker's embedded DNS server
 NOT_FORWARDED = "without --dns, Docker may send it from the host, or have no route on an internal network"
 
 
@@ -41,7 +41,9 @@ async def diagnose(cluster: Cluster, request: TraceRequest, asked: Lookup) -> Ve
 
     for fault in _dropped(place, inside, resolver, upstream):
         return wrong(fault)
-    if asked.answer == "refused":
+    # meshd's proxy in a container turns a refusal by Docker's resolver into SERVFAIL.
+    proxy = cluster.part(Resolver).proxy_of(bytes.fromhex(source.id)) if local == DOCKER else None
+    if asked.answer == "refused" or (asked.answer == "failed" and proxy is not None and proxy.docker_refuses):
         detail = f"nothing listens at {resolver}"
         if local == DOCKER:
             detail += f": either dockerd is not running, or a program in {place} has flushed the NAT rules"

@@ -60,6 +60,11 @@ class Proxy:
             nursery.start_soon(trio.serve_listeners, self._serve, [trio.SocketListener(self._tcp)])
             await self._read_queries(nursery)
 
+    @property
+    def docker_refuses(self) -> bool:
+        """Whether the last UDP query that was passed on found nothing listening at Docker's resolver."""
+        return self._docker is not None and self._docker.is_closed()
+
     async def beat(self) -> None:
         """Send the heartbeat that keeps the container's queries coming here."""
         with contextlib.suppress(OSError):  # the table drops the datagram, which sendto reports as EPERM

@@ -19,6 +19,7 @@ from meshd.alarms import AlarmKind
 from meshd.dns import outage
 from meshd.dns.directory import Directory
 from meshd.dns.otherbridges import OtherBridges
+from meshd.dns.proxy import Proxy
 from meshd.dns.redirect import Redirect
 from meshd.dns.relay import Route
 from meshd.dns.resolvconf import HostResolvers, servers
@@ -26,7 +27,7 @@ from meshd.dns.tcp import TcpServer
 from meshd.dns.udp import UdpServer
 from meshd.errors import KernelError
 from meshd.kernel.firewall.redirected import Flows
-from meshd.model import Address
+from meshd.model import Address, EndpointId
 from meshd.plan.names import NAME_PORT, NAME_SERVERS
 from meshd.plan.source_routing import has_default_route
 from meshd.runtime import wakeups
@@ -63,6 +64,8 @@ class Resolver:
         self.other_bridges = OtherBridges(cluster, self.redirect)
         # Called with the list of redirected resolvers whenever that list changes.
         self.listeners: list[Callable[[Sequence[str]], None]] = []
+        # Finds the proxy in a Docker container. The Docker feature replaces this function.
+        self.proxy_of: Callable[[EndpointId], Proxy | None] = lambda _: None
         self.queries = Counter(answered=0, relayed=0)
         self._stopping = False
         self.started = trio.Event()  # set once the name server runs, or has found that it cannot

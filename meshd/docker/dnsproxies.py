@@ -46,7 +46,7 @@ class _Container:
         self.id = ""  # Docker's id for the container, once it is known
         self.life = trio.CancelScope()  # cancelled when the container has no endpoint left
         self.session = trio.CancelScope()  # cancelled to start the proxy anew
-        self.starting = False  # whether Docker may have yet to create the namespace
+        self.starting = True  # whether Docker may have yet to create the namespace
         self.intercepted = False  # whether the current helper has been asked to intercept its queries
         self.proxy: Proxy | None = None
         self.failures = 0  # consecutive checks in which it could not resolve cluster names
@@ -97,7 +97,6 @@ class DnsProxies:
         self._reported: dict[EndpointId, tuple[str, str]] = {}
         self._connections = Shares(CONNECTIONS_MAX, trio.CancelScope.cancel)
         self._changed, self._progress, self._beat_now = trio.Event(), trio.Event(), trio.Event()
-        self._joining: set[str] = set()
         self.expected = False  # whether a starting container should wait for the helper
         self.link: HelperLink | None = None
         self.sandboxes = Sandboxes()
@@ -118,19 +117,18 @@ class DnsProxies:
             self._reported |= dict.fromkeys(endpoints, sandbox)
             self.changed()
 
-    def has_proxy(self, endpoint: EndpointId) -> bool:
-        """Return whether a proxy receives the queries of an endpoint's container."""
-        return any(each.proxy and endpoint in each.endpoints for each in self._containers.values())
+    def proxy_of(self, endpoint: EndpointId) -> Proxy | None:
+        """Return the proxy that receives the queries of an endpoint's container, if it has one."""
+        return next((each.proxy for each in self._containers.values() if endpoint in each.endpoints), None)
 
     async def prepare(self, key: str) -> None:
         """Wait until the helper knows of a container that is joining a network, unless the helper is down."""
 
         def is_ready() -> bool:
             found = self._containers.get(key)
-            return not self.expected or (key not in self._joining and (not found or found.intercepted))
+            return not self.expected or (not self._changed.is_set() and (not found or found.intercepted))
 
         if self.expected:
-            self._joining.add(key)
             self.changed()
             await self.until(is_ready, JOIN_S)
 
@@ -151,6 +149,7 @@ class DnsProxies:
 
     async def run(self) -> None:
         """Follow the containers until cancelled."""
+        self.resolver.proxy_of = self.proxy_of
         await self.resolver.started.wait()
         async with trio.open_nursery() as nursery:
             while True:
@@ -163,11 +162,9 @@ class DnsProxies:
                 for key, endpoints in wanted.items():
                     if (container := self._containers.get(key)) is None:
                         container = self._containers[key] = _Container(key, self)
-                        container.starting = key in self._joining
                         nursery.start_soon(self._keep, container)
                     container.endpoints = frozenset(endpoints)
                     container.id = max(self._reported.get(each, ("", ""))[0] for each in endpoints)
-                self._joining.clear()
                 self._review()
                 self._notify()
                 await self._changed.wait()

@@ -15,7 +15,7 @@ from realdocker import IMAGE, Engine
 from meshctl.errors import EXIT_FAILED
 from meshctl.lab.host import SETTLE_S, wait_for
 from tests.lab.advice.site import advised
-from tests.lab.dnssite import CLOSED, FIRST, site_on, use_resolv_conf
+from tests.lab.dnssite import ANSWERS, CLOSED, FIRST, site_on, use_resolv_conf
 
 pytestmark = pytest.mark.long
 
@@ -26,6 +26,8 @@ BOTH = (APP.format(""), WEB.format(""))
 IDLE_WEB = (BOTH[0], f"host2: docker run -d --name web --network blue {IMAGE}")
 SIDECAR = f"host2: docker run -d --name side --network container:web {HTTPD}"
 ON_BRIDGE = f"host2: docker run -d --name plain -p 8081:8000 {HTTPD}"
+# With --dns, every version of Docker forwards queries from inside the container.
+FORWARDING = (APP.format(f"--dns {FIRST}"), ON_BRIDGE)
 # Docker gives the default route to the network whose name sorts first.
 SECOND_NETWORK = ("host1: docker network create aaa", "host1: docker network connect aaa app")
 RESOLV_CONF = "host1: docker exec app sh -c 'echo nameserver {} >/etc/resolv.conf'"
@@ -62,6 +64,11 @@ class Case(NamedTuple):
     undo: tuple[str, ...] = ()
 
 
+def outside(*fields, **more):
+    """A case in which app looks up a name that only the site's resolver knows."""
+    return Case(*fields, to="shop.example", port=8081, **more)
+
+
 def internal(*script):
     return tuple(line.replace("blue", "den") for line in script)
 
@@ -73,7 +80,10 @@ HEALTHY = {
         (APP.format("--dns 169.254.53.53"), BOTH[1], *SECOND_NETWORK)
     ),
     "server also on Docker's bridge": Case((*BOTH, "host2: docker network connect bridge web"), on="host2"),
-    "internal network": Case(internal(APP.format("--dns 169.254.53.53"), BOTH[1])),
+    "internal network": Case(internal(*BOTH)),
+    "internal network with --dns": Case(internal(APP.format("--dns 169.254.53.53"), BOTH[1])),
+    "cluster name despite --dns without a server": Case((APP.format(f"--dns {CLOSED}"), BOTH[1])),
+    "outside name": outside((BOTH[0], ON_BRIDGE)),
     "sidecar serves the port": Case((*IDLE_WEB, SIDECAR)),
     "image without tools": Case((*BOTH, "host2: docker exec web busybox rm -r /bin")),
     "port published by Docker": Case((BOTH[0], ON_BRIDGE), to="192.0.2.2", port=8081),
@@ -93,16 +103,13 @@ BROKEN = {
     "paused backend": Case(
         (BOTH[0], WEB.format("--label 'meshd.service=shop 80:8000'"), PAUSE), "^web is paused", to="shop", port=80
     ),
-    "--dns without a server": Case(
-        (APP.format(f"--dns {CLOSED}"), BOTH[1]), f"127.0.0.11 forwards the query to {CLOSED}, and no answer",
+    "--dns without a server": outside(
+        (APP.format(f"--dns {CLOSED}"), ON_BRIDGE), f"127.0.0.11 forwards the query to {CLOSED}, and no answer",
         r"recreate the container with (--dns \S+)", RECREATE,
     ),
-    "--dns without a server, through Docker's bridge": Case(
-        (APP.format(f"--dns {CLOSED}"), BOTH[1], *SECOND_NETWORK), f"forwards the query to {CLOSED}",
+    "--dns without a server, through Docker's bridge": outside(
+        (APP.format(f"--dns {CLOSED}"), ON_BRIDGE, *SECOND_NETWORK), f"forwards the query to {CLOSED}",
         r"recreate the container with (--dns \S+)", (*RECREATE, SECOND_NETWORK[1]),
-    ),
-    "internal network without --dns": Case(
-        internal(*BOTH), "no forwarded query was seen", r"recreate the container with (--dns \S+)", internal(*RECREATE)
     ),
     "dnsmasq with a dead upstream": Case(
         (*BOTH, DNSMASQ.format(CLOSED), RESOLV_CONF.format("127.0.0.1")), f"127.0.0.1 forwards the query to {CLOSED}",
@@ -112,8 +119,8 @@ BROKEN = {
         (*BOTH, RESOLV_CONF.format("127.0.0.53")), "nothing listens at its resolver 127.0.0.53",
         r"put `nameserver (\S+)` first in .*'s /etc/resolv.conf", (RESOLV_CONF.format("{printed}"),), to=FULL_NAME,
     ),
-    "NAT rules flushed": Case(
-        (*BOTH, "app: iptables -t nat -F"), "has flushed the NAT rules",
+    "NAT rules flushed": outside(
+        (*FORWARDING, "app: iptables -t nat -F"), "has flushed the NAT rules",
         "restart the container", ("host1: docker restart -t 0 app",),
     ),
     "--add-host with a stale address": Case(
@@ -131,14 +138,14 @@ BROKEN = {
         "app drops its own packets", to="mall", port=80,
     ),
     "input policy": Case((*BOTH, "app: iptables -P INPUT DROP"), "app drops packets from web"),
-    "forwarded queries dropped": Case(
-        (*BOTH, "app: iptables -A OUTPUT -o eth0 -p udp -j DROP"), f"app drops the queries .* to {FIRST}"
+    "forwarded queries dropped": outside(
+        (*FORWARDING, "app: iptables -A OUTPUT -o eth0 -p udp -j DROP"), f"app drops the queries .* to {FIRST}"
     ),
     "loopback dropped": Case(
         (*BOTH, "app: iptables -A INPUT -i lo -j DROP"), "app drops its queries to Docker's resolver"
     ),
-    "host drops queries": Case(
-        (*BOTH, "host1: iptables -t raw -A PREROUTING -p udp --dport 53 -j DROP"), "host1 drops",
+    "host drops queries": outside(
+        (*FORWARDING, "host1: iptables -t raw -A PREROUTING -p udp --dport 53 -j DROP"), "host1 drops",
         undo=("host1: iptables -t raw -F PREROUTING",),
     ),
     "paused, with a published port": Case(
@@ -173,15 +180,15 @@ BROKEN = {
     "client's firewall, through Docker's bridge": Case(
         (*VIA_BRIDGE, "app: iptables -A OUTPUT -p tcp -j DROP"), "app drops its own packets", to="192.0.2.2", port=8080
     ),
-    "forwarded queries dropped by iptables-legacy": Case(
-        (*BOTH, "app: iptables-legacy -A OUTPUT -o eth0 -p udp -j DROP"), "app drops the queries .* iptables-legacy"
+    "forwarded queries dropped by iptables-legacy": outside(
+        (*FORWARDING, "app: iptables-legacy -A OUTPUT -o eth0 -p udp -j DROP"), "app drops the queries .* iptables-legacy"
     ),
-    "answers dropped by iptables-legacy": Case(
-        (*BOTH, "app: iptables-legacy -A INPUT -i eth0 -p udp -j DROP"), "app drops the answers .* iptables-legacy"
+    "answers dropped by iptables-legacy": outside(
+        (*FORWARDING, "app: iptables-legacy -A INPUT -i eth0 -p udp -j DROP"), "app drops the answers .* iptables-legacy"
     ),
     "output policy of iptables-legacy": Case((*BOTH, "app: iptables-legacy -P OUTPUT DROP"), "policy .* iptables-legacy"),
-    "forwarded queries dropped by nft": Case(
-        (*BOTH, NFT.format("oifname eth0 udp dport 53 drop;")), "app drops the queries .* inet own"
+    "forwarded queries dropped by nft": outside(
+        (*FORWARDING, NFT.format("oifname eth0 udp dport 53 drop;")), "app drops the queries .* inet own"
     ),
     "output policy of nft": Case((*BOTH, NFT.format("policy drop;")), "app drops its own packets .* inet own"),
 }  # fmt: skip
@@ -255,6 +262,7 @@ def site(lab, tmp_path_factory):
     lab.hosts[0].json("network", "create", "den", "--internal")
     with ExitStack() as stack:
         stack.enter_context(site_on(lab))
+        stack.enter_context(pytest.MonkeyPatch.context()).setitem(ANSWERS, FIRST, "192.0.2.2")
         engines = [Engine(host, folder / host.name) for host in lab.hosts]
         for engine in engines:
             host, resolvers = engine.host, engine.dir / "resolv.conf"
@@ -380,7 +388,7 @@ def test_doctor_lists_a_paused_container_without_failing(site):
 
 
 def test_names_resolve_again_once_docker_is_started(site):
-    case, engine = Case(BOTH), site.engines["host1"]
+    case, engine = outside((BOTH[0], ON_BRIDGE)), site.engines["host1"]
     with site.set_up(case):
         engine.stop()
         try:

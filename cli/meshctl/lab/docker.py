@@ -30,6 +30,8 @@ mount --rbind /proc/sys /proc/sys
 mount -o remount,bind,ro /proc/sys
 systemd-socket-activate --inetd --accept --listen /run/meshd/docker-names.sock \
   "$1" -m meshd --config /dev/null --docker-names &
+# On a real host, Docker finds forwarding off, and therefore sets the policy of FORWARD to DROP.
+[ -e /run/docker.json ] || echo 0 >/proc/sys/net/ipv4/ip_forward
 echo '{}' >/run/docker.json
 export DOCKER_RAMDISK=1  # pivot_root fails if this machine runs from a ramdisk
 exec dockerd --config-file /run/docker.json --data-root /run/docker-data --storage-driver vfs \
