@@ -26,6 +26,7 @@ BOTH = (APP.format(""), WEB.format(""))
 IDLE_WEB = (BOTH[0], f"host2: docker run -d --name web --network blue {IMAGE}")
 SIDECAR = f"host2: docker run -d --name side --network container:web {HTTPD}"
 ON_BRIDGE = f"host2: docker run -d --name plain -p 8081:8000 {HTTPD}"
+OUTSIDE = {"to": "shop.example", "port": 8081}  # a name that only the site's resolver knows
 # With --dns, every version of Docker forwards queries from inside the container.
 FORWARDING = (APP.format(f"--dns {FIRST}"), ON_BRIDGE)
 # Docker gives the default route to the network whose name sorts first.
@@ -64,11 +65,6 @@ class Case(NamedTuple):
     undo: tuple[str, ...] = ()
 
 
-def outside(*fields, **more):
-    """A case in which app looks up a name that only the site's resolver knows."""
-    return Case(*fields, to="shop.example", port=8081, **more)
-
-
 def internal(*script):
     return tuple(line.replace("blue", "den") for line in script)
 
@@ -83,7 +79,7 @@ HEALTHY = {
     "internal network": Case(internal(*BOTH)),
     "internal network with --dns": Case(internal(APP.format("--dns 169.254.53.53"), BOTH[1])),
     "cluster name despite --dns without a server": Case((APP.format(f"--dns {CLOSED}"), BOTH[1])),
-    "outside name": outside((BOTH[0], ON_BRIDGE)),
+    "outside name": Case((BOTH[0], ON_BRIDGE), **OUTSIDE),
     "sidecar serves the port": Case((*IDLE_WEB, SIDECAR)),
     "image without tools": Case((*BOTH, "host2: docker exec web busybox rm -r /bin")),
     "port published by Docker": Case((BOTH[0], ON_BRIDGE), to="192.0.2.2", port=8081),
@@ -103,13 +99,13 @@ BROKEN = {
     "paused backend": Case(
         (BOTH[0], WEB.format("--label 'meshd.service=shop 80:8000'"), PAUSE), "^web is paused", to="shop", port=80
     ),
-    "--dns without a server": outside(
+    "--dns without a server": Case(
         (APP.format(f"--dns {CLOSED}"), ON_BRIDGE), f"127.0.0.11 forwards the query to {CLOSED}, and no answer",
-        r"recreate the container with (--dns \S+)", RECREATE,
+        r"recreate the container with (--dns \S+)", RECREATE, **OUTSIDE,
     ),
-    "--dns without a server, through Docker's bridge": outside(
+    "--dns without a server, through Docker's bridge": Case(
         (APP.format(f"--dns {CLOSED}"), ON_BRIDGE, *SECOND_NETWORK), f"forwards the query to {CLOSED}",
-        r"recreate the container with (--dns \S+)", (*RECREATE, SECOND_NETWORK[1]),
+        r"recreate the container with (--dns \S+)", (*RECREATE, SECOND_NETWORK[1]), **OUTSIDE,
     ),
     "dnsmasq with a dead upstream": Case(
         (*BOTH, DNSMASQ.format(CLOSED), RESOLV_CONF.format("127.0.0.1")), f"127.0.0.1 forwards the query to {CLOSED}",
@@ -119,9 +115,9 @@ BROKEN = {
         (*BOTH, RESOLV_CONF.format("127.0.0.53")), "nothing listens at its resolver 127.0.0.53",
         r"put `nameserver (\S+)` first in .*'s /etc/resolv.conf", (RESOLV_CONF.format("{printed}"),), to=FULL_NAME,
     ),
-    "NAT rules flushed": outside(
+    "NAT rules flushed": Case(
         (*FORWARDING, "app: iptables -t nat -F"), "has flushed the NAT rules",
-        "restart the container", ("host1: docker restart -t 0 app",),
+        "restart the container", ("host1: docker restart -t 0 app",), **OUTSIDE,
     ),
     "--add-host with a stale address": Case(
         (APP.format("--add-host web:192.0.2.99"), BOTH[1]), "/etc/hosts gives web the address 192.0.2.99",
@@ -138,15 +134,15 @@ BROKEN = {
         "app drops its own packets", to="mall", port=80,
     ),
     "input policy": Case((*BOTH, "app: iptables -P INPUT DROP"), "app drops packets from web"),
-    "forwarded queries dropped": outside(
-        (*FORWARDING, "app: iptables -A OUTPUT -o eth0 -p udp -j DROP"), f"app drops the queries .* to {FIRST}"
+    "forwarded queries dropped": Case(
+        (*FORWARDING, "app: iptables -A OUTPUT -o eth0 -p udp -j DROP"), f"app drops the queries .* to {FIRST}", **OUTSIDE,
     ),
     "loopback dropped": Case(
         (*BOTH, "app: iptables -A INPUT -i lo -j DROP"), "app drops its queries to Docker's resolver"
     ),
-    "host drops queries": outside(
+    "host drops queries": Case(
         (*FORWARDING, "host1: iptables -t raw -A PREROUTING -p udp --dport 53 -j DROP"), "host1 drops",
-        undo=("host1: iptables -t raw -F PREROUTING",),
+        undo=("host1: iptables -t raw -F PREROUTING",), **OUTSIDE,
     ),
     "paused, with a published port": Case(
         (BOTH[0], WEB.format("-p 8080:8000"), PAUSE), "^web is paused", to="192.0.2.2", port=8080
@@ -180,15 +176,15 @@ BROKEN = {
     "client's firewall, through Docker's bridge": Case(
         (*VIA_BRIDGE, "app: iptables -A OUTPUT -p tcp -j DROP"), "app drops its own packets", to="192.0.2.2", port=8080
     ),
-    "forwarded queries dropped by iptables-legacy": outside(
-        (*FORWARDING, "app: iptables-legacy -A OUTPUT -o eth0 -p udp -j DROP"), "app drops the queries .* iptables-legacy"
+    "forwarded queries dropped by iptables-legacy": Case(
+        (*FORWARDING, "app: iptables-legacy -A OUTPUT -o eth0 -p udp -j DROP"), "app drops the queries .* iptables-legacy", **OUTSIDE,
     ),
-    "answers dropped by iptables-legacy": outside(
-        (*FORWARDING, "app: iptables-legacy -A INPUT -i eth0 -p udp -j DROP"), "app drops the answers .* iptables-legacy"
+    "answers dropped by iptables-legacy": Case(
+        (*FORWARDING, "app: iptables-legacy -A INPUT -i eth0 -p udp -j DROP"), "app drops the answers .* iptables-legacy", **OUTSIDE,
     ),
     "output policy of iptables-legacy": Case((*BOTH, "app: iptables-legacy -P OUTPUT DROP"), "policy .* iptables-legacy"),
-    "forwarded queries dropped by nft": outside(
-        (*FORWARDING, NFT.format("oifname eth0 udp dport 53 drop;")), "app drops the queries .* inet own"
+    "forwarded queries dropped by nft": Case(
+        (*FORWARDING, NFT.format("oifname eth0 udp dport 53 drop;")), "app drops the queries .* inet own", **OUTSIDE,
     ),
     "output policy of nft": Case((*BOTH, NFT.format("policy drop;")), "app drops its own packets .* inet own"),
 }  # fmt: skip
@@ -388,7 +384,7 @@ def test_doctor_lists_a_paused_container_without_failing(site):
 
 
 def test_names_resolve_again_once_docker_is_started(site):
-    case, engine = outside((BOTH[0], ON_BRIDGE)), site.engines["host1"]
+    case, engine = Case((BOTH[0], ON_BRIDGE), **OUTSIDE), site.engines["host1"]
     with site.set_up(case):
         engine.stop()
         try:

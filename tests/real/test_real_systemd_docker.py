@@ -315,6 +315,38 @@ def test_docker_attaches_containers_after_the_advice_for_its_plugin_socket(
 
 
 @pytest.mark.remedy("docker-names")
+def test_the_unit_gives_an_internal_network_names_and_is_missed_when_it_stops(lan: BootedLan) -> None:
+    first, second = lan.hosts
+
+    def found() -> bool:
+        return not first.run(
+            "docker", "exec", "worker", "ping", "-c1", "-W2", "store", check=False
+        ).returncode
+
+    def advice() -> list[str]:
+        status = first.sh("meshctl status", check=False)
+        return re.findall("the unit meshd-docker-names does not answer.*and run: (.*)", status)
+
+    first.sh("meshctl network create sealed --internal")
+    try:
+        for host, name in ((first, "worker"), (second, "store")):
+            wait_for("the network", lambda h=host: "sealed" in h.sh("meshctl network ls"), UNIT_S)
+            host.sh(f"meshctl docker create sealed; docker run -d --name {name} --network sealed {IMAGE}")
+        wait_for("the name", found, UNIT_S)
+        first.sh(f"docker run --rm --network sealed {IMAGE} ping -c1 -W5 store")
+        first.sh("systemctl stop meshd-docker-names.socket 'meshd-docker-names@*'")
+        assert not found()
+        wait_for("the alarm", lambda: bool(advice()), DOCKER_S)
+        first.sh(*advice())
+        wait_for("the name", found, UNIT_S)
+        wait_for("all is well", lambda: "all is well" in first.sh("meshctl status", check=False), UNIT_S)
+    finally:
+        for host in lan.hosts:
+            host.sh("docker rm -f worker store; meshctl docker rm sealed", check=False)
+        first.sh("meshctl network rm sealed", check=False)
+
+
+@pytest.mark.remedy("docker-names")
 @pytest.mark.parametrize(
     ("advice", "by_hand"),
     [

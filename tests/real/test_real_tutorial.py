@@ -10,7 +10,9 @@ from pathlib import Path
 
 import pytest
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
+from tests.support import dockers
+
+pytestmark = [pytest.mark.long, pytest.mark.ci_docker, pytest.mark.timeout(900)]
 
 TEXT = (Path(__file__).parents[2] / "docs/tutorial.md").read_text()
 MESHCTL = str(Path(sys.executable).parent / "meshctl")
@@ -21,6 +23,7 @@ SETTLE_S = 60
 
 def comparable(output):
     """Return the lines in any order, without what differs from run to run."""
+    output = re.sub(r"\bshop-(\w+)-1\b", r"shop_\1_1", output)  # as the page says, Compose 2 uses hyphens
     return sorted(" ".join(VARYING.sub("X", line).split()) for line in output.strip().splitlines())
 
 
@@ -28,7 +31,7 @@ def comparable(output):
 def shell(tmp_path):
     """Bring up the page's lab; return a function that types a line on a host."""
     where = ("--dir", str(tmp_path / "lab"))
-    (up,) = re.findall(r"(?m)^    meshctl (lab up.*)$", TEXT)
+    (up,) = re.findall(r"(?m)^    meshctl lab up (.*)$", TEXT)
 
     def type_line(host, line, stdin=""):
         command = [MESHCTL, "lab", "exec", *where, host, "--", "sh", "-c", line]
@@ -36,11 +39,8 @@ def shell(tmp_path):
             command, input=stdin, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, check=False
         )
 
-    try:
-        subprocess.run([MESHCTL, *up.split(), *where], check=True)
+    with dockers.lab_up(tmp_path / "lab", *up.split()):
         yield type_line
-    finally:
-        subprocess.run([MESHCTL, "lab", "down", *where], check=True)
 
 
 def test_the_tutorial_works_as_printed(shell):
