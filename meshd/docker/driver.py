@@ -246,6 +246,7 @@ async def join(cluster: Cluster, ask: cnm.Join) -> cnm.Joined:
     """Return the device that dockerd must move into the container, and the container's routes."""
     id_ = live_endpoint(cluster, ask.NetworkID, ask.EndpointID)
     cluster.locks.left.discard(id_)
+    cluster.locks.joined.add(id_)
     await amend.place(cluster, id_, SANDBOX_PREFIX + ask.SandboxKey)
     await cluster.part(DnsProxies).prepare(ask.SandboxKey)
     live_endpoint(cluster, ask.NetworkID, ask.EndpointID)  # it may have been detached meanwhile

@@ -5,6 +5,13 @@ from meshd.endpoints.detach import release_vanished
 from meshd.model import HOST_NETNS, EndpointId
 from meshd.runtime.cluster import Cluster
 
+JOINED_GRACE_S = 300.0
+"""The grace period after Docker's Join.
+
+Before version 28, Docker moves the veth only when the container's process starts, which can take minutes on
+a busy host. If the start fails, Docker deletes the endpoint itself, unless dockerd was killed meanwhile.
+"""
+
 Life = tuple[EndpointId, int]
 """An endpoint's id and creation time. The id alone is ambiguous.
 
@@ -27,9 +34,10 @@ class Abandoned:
         await release_vanished(self._cluster, await self.find())
 
     async def find(self) -> list[EndpointId]:
-        """List the endpoints whose veth still has both ends on the host after VANISHED_GRACE_S."""
+        """List the endpoints whose veth still has both ends on the host after their grace period."""
         cluster, since, now = self._cluster, self._since, self._cluster.now()
         cluster.locks.left &= cluster.attachments.keys()
+        cluster.locks.joined &= cluster.attachments.keys()
         for gone in cluster.locks.callers.keys() - cluster.attachments.keys():
             del cluster.locks.callers[gone]
         there = {
@@ -43,10 +51,14 @@ class Abandoned:
         asked = {
             peer: life
             for life, peer in there.items()
-            if life not in self._moved and now - since.setdefault(life, now) >= VANISHED_GRACE_S
+            if life not in self._moved and now - since.setdefault(life, now) >= self._grace_s(life[0])
         }
         if not asked:
             return []
         here = await cluster.reconciler.in_kernel_thread(cluster.kernel.links_exist, list(asked))
         self._moved |= {life for name, life in asked.items() if name not in here}
         return [asked[name][0] for name in sorted(here)]
+
+    def _grace_s(self, endpoint: EndpointId) -> float:
+        locks = self._cluster.locks
+        return JOINED_GRACE_S if endpoint in locks.joined and endpoint not in locks.left else VANISHED_GRACE_S

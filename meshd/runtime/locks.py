@@ -103,6 +103,8 @@ class Locks:
         """Address reservations, by the id of the future endpoint."""
         self.left: set[EndpointId] = set()
         """Endpoints whose container may have stopped, with the device moved back to the host's namespace."""
+        self.joined: set[EndpointId] = set()
+        """Endpoints for which Docker has called Join since the daemon started."""
 
     @property
     def at_rest(self) -> bool:

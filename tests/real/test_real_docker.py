@@ -7,6 +7,7 @@ import subprocess
 import sys
 import threading
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
@@ -616,16 +617,10 @@ def test_many_containers_started_at_once_all_get_addresses(
     engines: list[Engine], new_network: NewNetwork
 ) -> None:
     blue = new_network()
-    running = [
-        threading.Thread(target=engine.run, args=(f"m{number}", blue))
-        for engine in engines
-        for number in range(10)
-    ]
-    for thread in running:
-        thread.start()
-    for thread in running:
-        thread.join()
-    found = engines[0].host.get("endpoints", network=blue)
+    with ThreadPoolExecutor(30) as pool:
+        runs = [pool.submit(engine.run, f"m{number}", blue) for engine in engines for number in range(10)]
+    for run in runs:
+        run.result()
     wait_for("all are known", SOON_S, lambda: len(engines[0].host.get("endpoints", network=blue)) == 30)
     found = engines[0].host.get("endpoints", network=blue)
     assert len({ip for e in found for ip in e["ips"]}) == 30

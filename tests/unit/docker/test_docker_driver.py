@@ -14,7 +14,7 @@ from meshd.docker.binding import keep_all_aux
 from meshd.docker.plugin import METHODS
 from meshd.docker.ports import PORTS
 from meshd.endpoints import amend, reserved
-from meshd.endpoints.abandoned import Abandoned
+from meshd.endpoints.abandoned import JOINED_GRACE_S, Abandoned
 from meshd.errors import KernelError
 from meshd.hosts.own_record import OwnRecord
 from meshd.http.credentials import Peer
@@ -711,7 +711,7 @@ async def test_housekeeping_asks_for_a_peer_again_once_its_runtime_has_said_that
     (attachment,) = engine.cluster.attachments.values()
     engine.cluster.kernel.links_exist = lambda names: {name for name in names if name in here}
     assert await abandoned.find() == []
-    engine.cluster.world.time += config.VANISHED_GRACE_S
+    engine.cluster.world.time += JOINED_GRACE_S
     assert await abandoned.find() == []
     here.add(attachment.peer_if)
     assert await abandoned.find() == []  # it was seen to be gone: asked for no more
@@ -737,6 +737,18 @@ async def test_a_peer_is_looked_for_also_where_the_disk_refused_the_end_of_its_e
     assert await abandoned.find() == [id_]
 
 
+async def test_a_container_that_starts_slowly_keeps_its_veth_until_docker_gives_up():
+    engine = await site()
+    await engine.run(EP)
+    (id_,), abandoned = engine.cluster.endpoints, Abandoned(engine.cluster)
+    engine.cluster.kernel.links_exist = set  # Docker has not moved it yet
+    await abandoned.find()
+    engine.cluster.world.time += 2 * config.VANISHED_GRACE_S
+    assert await abandoned.find() == []
+    await engine.well("NetworkDriver.Leave", {"NetworkID": NET, "EndpointID": EP})
+    assert await abandoned.find() == [id_]
+
+
 @pytest.mark.parametrize("jump_ms", [-(10**12), 10**12])
 async def test_a_peer_that_nobody_took_is_found_after_the_grace_however_the_wall_clock_jumps(jump_ms):
     engine = await site()
@@ -746,7 +758,7 @@ async def test_a_peer_that_nobody_took_is_found_after_the_grace_however_the_wall
     wall_ms = cluster.wall_ms
     cluster.wall_ms = lambda: wall_ms() + jump_ms
     assert await abandoned.find() == []
-    cluster.world.time += config.VANISHED_GRACE_S - 1
+    cluster.world.time += JOINED_GRACE_S - 1
     assert await abandoned.find() == []
     cluster.world.time += 1
     assert await abandoned.find() == [id_]
