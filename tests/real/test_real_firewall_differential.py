@@ -37,7 +37,7 @@ FIREWALLD_POLICY = f"""
             --add-rich-rule "rule family=ipv6 destination address={LAN[6]} reject"
     firewall-cmd --reload"""
 FORBID_LAN = {
-    "no firewall": f"iptables -A FORWARD -d {LAN[4]} -j DROP; ip6tables -A FORWARD -d {LAN[6]} -j DROP",
+    "no firewall": f"iptables -A FORWARD -d {LAN[4]} -p tcp --syn -j DROP; ip6tables -A FORWARD -d {LAN[6]} -p tcp --syn -j DROP",
     "ufw": f"ufw route deny to {LAN[4]}; ufw route deny to {LAN[6]}",
     "firewalld": FIREWALLD_POLICY,
 }

@@ -43,7 +43,7 @@ def site(tmp_path: Path) -> Iterator[Site]:
     shown = LABS / f"nft-{lab.id}"
     system = None
     try:
-        system = BootedHost(lab.id, 1, root, tmp_path)
+        system = BootedHost(lab.id, 1, [root], tmp_path)
         (system.root / "etc/systemd/system/multi-user.target.wants/firewalld.service").unlink()
         system.boot()
         (libraries,) = root.glob("usr/lib/*-linux-gnu*")
