@@ -23,7 +23,7 @@ def test_a_rotation_every_ten_seconds_fails_nobody(seed):
     assert {len(host.ring.keys) for host in world.hosts} == {1}, "a former key is still read"
 
 
-@pytest.mark.parametrize("count", [40, pytest.param(1000, marks=pytest.mark.long)])
+@pytest.mark.parametrize("count", [40, pytest.param(size(200, soak=1000), marks=pytest.mark.long)])
 def test_many_hosts_have_a_new_key_within_seconds(count):
     world = preloaded(1, count)
     world.run(1.1)
