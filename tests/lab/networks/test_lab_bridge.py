@@ -1,6 +1,7 @@
 """Bridge networks: one host, its gateway, the outside."""
 
 import itertools
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -114,28 +115,34 @@ def test_an_attach_without_a_network_goes_to_the_default_bridge(lab2: Lab) -> No
 
 
 PORTS_MAX = 1023  # net/bridge/br_private.h, BR_MAX_PORTS: 1024, of which 0 is none
-AT_ONCE = 100
+# Parallel requests share their waits for the CPU and the disk. A batch is small, because the daemon releases an
+# endpoint whose veth stays on the host for half a minute.
+AT_ONCE = 16
 
 
 @pytest.mark.long
+@pytest.mark.timeout(
+    900
+)  # it creates, moves and deletes a thousand devices, and the kernel does one at a time
 def test_a_bridge_takes_endpoints_up_to_the_kernels_limit_and_refuses_the_next_in_one_line(
     lab2: Lab, new_network: NewNetwork, attach: Attach
 ) -> None:
     """Asked for over the socket, since a thousand meshctl would take minutes; the devices are real."""
     host = lab2.hosts[0]
     network = new_network("-d", "bridge", "--subnet", "10.80.0.0/16")
-    client, boot_id = Client(str(host.socket)), Path("/proc/sys/kernel/random/boot_id").read_text().strip()
+    boot_id = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
     crowd, ids = lab2.container("crowd"), []
 
     def ask(number: int) -> dict[str, Any]:
         where = {"cookie": 10**9 + number, "boot_id": boot_id, "path": f"/run/netns/{crowd}"}
-        return dict(client.post("endpoints", body={"network": network, "netns": where})[1])
+        return dict(Client(str(host.socket)).post("endpoints", body={"network": network, "netns": where})[1])
 
     first = attach(host, network)
-    for start in range(1, PORTS_MAX, AT_ONCE):
-        made = [ask(number) for number in range(start, min(start + AT_ONCE, PORTS_MAX))]
-        ids += [one["id"] for one in made]
-        wires.batch(host.ns, [f"link set {one['plumb']['link']} netns {crowd}" for one in made])
+    with ThreadPoolExecutor(AT_ONCE) as pool:
+        for start in range(1, PORTS_MAX, AT_ONCE):
+            made = list(pool.map(ask, range(start, min(start + AT_ONCE, PORTS_MAX))))
+            ids += [one["id"] for one in made]
+            wires.batch(host.ns, [f"link set {one['plumb']['link']} netns {crowd}" for one in made])
     assert len(ids) + 1 == PORTS_MAX
     ns = lab2.container("late")
     told = host.meshctl("attach", network, "--netns", f"/run/netns/{ns}")
@@ -143,6 +150,6 @@ def test_a_bridge_takes_endpoints_up_to_the_kernels_limit_and_refuses_the_next_i
     assert f"has {PORTS_MAX} endpoints on this host, and its bridge has no free port" in told.stderr
     assert ping(first.ns, host.get("networks", network)["gateways"][0]).lost == 0
     host.wait_in_sync()
-    for id_ in ids:
-        client.delete("endpoints", id_)
+    with ThreadPoolExecutor(AT_ONCE) as pool:
+        list(pool.map(lambda id_: Client(str(host.socket)).delete("endpoints", id_), ids))
     host.wait_in_sync()
