@@ -31,6 +31,7 @@ SANDBOX_PREFIX = "docker:"  # precedes the sandbox's key in Attachment.netns_pat
 
 BEAT_S = 1.0  # the interception survives two missed heartbeats (intercept.ALIVE_S)
 IDLE_BEAT_S = 30.0  # how often the helper is checked while no container needs it
+START_S = 30.0  # how long a new helper has for its first answer, on a host that is busy booting
 JOIN_S = 5.0  # how long a starting container waits for the helper, which may itself be starting
 DESCRIBED_S = 2.0  # how long a new container's first queries wait for Docker's description of it
 CHECK_S, RECHECK_S = 30.0, 3.0  # intervals of the check that names resolve, after a success and a failure
@@ -53,14 +54,14 @@ class _Container:
         self.error = ""  # why the helper could not intercept its queries
         self.forwarders: list[str] | None = None  # see sandboxes.forwarders; read only if there is no proxy
         self.forwarders_known = False
-        self._waited = False
+        self.waited = False  # whether a query has waited for the current helper to describe the container
 
     async def reply(self, request: bytes, *, tcp: bool) -> bytes | None:
         """Return meshd's reply to a request, or None if Docker's resolver must answer."""
         owner, directory = self._owner, self._owner.resolver.directory
-        if not self._waited:
+        if not self.waited:
             await owner.until(lambda: self.key in owner.sandboxes.by_key or bool(owner.trouble), DESCRIBED_S)
-            self._waited = True
+            self.waited = True
         client, question = directory.container(self.endpoints), message.read(request)
         if client is None:
             return None
@@ -202,8 +203,9 @@ class DnsProxies:
 
     def _restart_all(self) -> None:
         for container in self._containers.values():
-            container.intercepted, container.failures = False, 0
+            container.intercepted, container.waited, container.failures = False, False, 0
             container.session.cancel()
+        self._review()
 
     def _on_news(self, news: Described | EngineState) -> None:
         if isinstance(news, Described):
@@ -214,11 +216,12 @@ class DnsProxies:
 
     async def _beat(self, link: HelperLink) -> NoReturn:
         """Send heartbeats, but only while the helper answers: queries over TCP need sockets from it."""
+        patience = START_S
         while True:
             self._beat_now = trio.Event()
-            with trio.fail_after(engine.ANSWER_S):
+            with trio.fail_after(patience):
                 dropped = await link.ask("ping") or []
-            self.expected = True
+            self.expected, patience = True, engine.ANSWER_S
             for container in [*self._containers.values()]:
                 if container.key in dropped:
                     container.session.cancel()

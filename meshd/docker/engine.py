@@ -329,7 +329,7 @@ def _names(container: Container, plugged: Plugged) -> tuple[str, tuple[str, ...]
 def why(error: BaseException) -> str:
     """Describe an error of a request, for the operator."""
     if isinstance(error, trio.TooSlowError):
-        return f"no answer within {ANSWER_S:g} s"
+        return "no answer in time"
     return getattr(error, "strerror", None) or str(error) or "the connection broke"
 
 

@@ -21,7 +21,7 @@ from meshd.docker import engine
 FILTERS = '{"type":["network","container"],"event":["start","die","connect","disconnect","rename"]}'
 DEFAULT_BRIDGE = "bridge"  # Docker resolves no names on this network
 # Docker 26 and later list the resolvers to which they forward in a comment in the container's resolv.conf.
-_FORWARDERS = re.compile(rb"^# ExtServers: \[(.*)\]$", re.MULTILINE)
+_FORWARDERS = re.compile(rb"^# ExtServers: \[(.{0,1000})\]$", re.MULTILINE)
 
 
 class Sandbox(msgspec.Struct, frozen=True):

@@ -104,6 +104,13 @@ async def test_meshd_answers_its_names_and_docker_the_rest_until_the_helper_ends
     assert dnssite.ask(sandbox.ns, "ours", server=DOCKER, tcp=tcp) == FROM_DOCKER
 
 
+async def test_the_table_survives_a_flush_in_the_container(sandbox, netns, lasting):
+    async with proxied(sandbox):
+        netns.run("nft", "flush", "ruleset")
+        with dnssite.connect(sandbox.ns, DOCKER) as sock:
+            assert await look_up(sock, "ours") == FROM_MESHD
+
+
 async def test_one_socket_follows_the_heartbeat_in_both_directions(sandbox, monkeypatch):
     monkeypatch.setattr(intercept, "ALIVE_S", 1)
 

@@ -336,7 +336,7 @@ def _failed(done: subprocess.CompletedProcess[str], otherwise: str = "") -> Fail
     if "plugin" in words and "not found" in words:
         hint = (
             "meshd is not serving its plugin socket, or this Docker engine looks for it elsewhere: "
-            "see meshctl status"
+            "see meshctl status; rootless Docker is not supported"
         )
     elif any(phrase in words for phrase in UNREACHABLE):
         hint = "start Docker, or specify its socket: --host unix:///run/docker.sock"

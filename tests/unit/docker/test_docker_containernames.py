@@ -373,7 +373,7 @@ async def test_names_are_read_once_docker_has_an_endpoint_and_given_to_its_own_a
     [
         (FileNotFoundError(2, "No such file or directory"), "No such file or directory"),
         (PermissionError(13, "Permission denied"), "Permission denied"),
-        (b"", "no answer within 10 s"),
+        (b"", "no answer in time"),
     ],
     ids=["stopped", "closed to the daemon", "hung"],
 )
@@ -386,9 +386,10 @@ async def test_a_unit_that_cannot_be_reached_raises_an_alarm_until_it_answers(
         nursery.start_soon(ContainerNames(cluster).run)
         await trio.sleep(9)
         assert cluster.alarms == {}
-        await trio.sleep(30)
+        await trio.sleep(55)
         assert f"the unit meshd-docker-names does not answer ({why})" in cluster.alarms["docker-names"]
         sender[:] = [WEB]
+        await trio.sleep(25)
         await until(lambda: not cluster.alarms)
 
 
