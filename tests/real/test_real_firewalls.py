@@ -170,6 +170,7 @@ def test_firewalld_that_does_not_own_its_table_needs_no_command(site: Site) -> N
     all_works(site)
 
     site.system.sh(f"""
+        firewall-cmd --permanent --zone=public --add-interface=eth0  # a policy needs a zone that is in use
         policy="firewall-cmd --permanent --policy site"
         firewall-cmd --permanent --new-policy site; $policy --add-ingress-zone ANY; $policy --add-egress-zone ANY
         $policy --add-rich-rule "rule family=ipv4 destination address={LAN_V4} reject"; firewall-cmd --reload
