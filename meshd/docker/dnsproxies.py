@@ -32,8 +32,8 @@ SANDBOX_PREFIX = "docker:"  # precedes the sandbox's key in Attachment.netns_pat
 BEAT_S = 1.0  # the interception survives two missed heartbeats (intercept.ALIVE_S)
 IDLE_BEAT_S = 30.0  # how often the helper is checked while no container needs it
 START_S = 30.0  # how long a new helper has for its first answer, on a host that is busy booting
-# How long a starting container waits for the helper, which may itself be starting. Docker gives up on a
-# plugin after 30 s. The wait ends earlier once the helper is known to be down.
+# How long a starting container waits for the helper, which may itself be starting. The wait ends
+# earlier once the helper is known to be down.
 JOIN_S = 20.0
 DESCRIBED_S = 2.0  # how long a new container's first queries wait for Docker's description of it
 CHECK_S, RECHECK_S = 30.0, 3.0  # intervals of the check that names resolve, after a success and a failure
