@@ -16,6 +16,10 @@ SETUP_COST = 3
 """Starting the lab of a file takes about as long as this many tests."""
 REAL_COST = 3
 """A test in tests/real takes about as long as this many others."""
+TEST_S = 5
+"""About how long a test outside tests/real takes."""
+OVERRUN_S = 300
+"""The time that a test may still need after --stop-after. A longer test must have the mark ``lasts``."""
 DEADLINE = pytest.StashKey[float]()
 
 
@@ -28,12 +32,13 @@ def pytest_addoption(parser):
 
 
 def pytest_configure(config):
+    config.addinivalue_line("markers", "lasts(seconds): a long test that takes more than five minutes")
     config.stash[DEADLINE] = time.monotonic() + config.option.stop_after
 
 
 @pytest.hookimpl(tryfirst=True)  # before any fixture is set up
 def pytest_runtest_setup(item):
-    if time.monotonic() > item.config.stash[DEADLINE]:
+    if time.monotonic() + max(lasts(item) - OVERRUN_S, 0) > item.config.stash[DEADLINE]:
         pytest.skip("the time given by --stop-after has run out")
 
 
@@ -63,7 +68,13 @@ def divide(items, count):
 
 
 def cost(piece):
-    return (SETUP_COST + len(piece)) * (REAL_COST if piece[0].get_closest_marker("real") else 1)
+    usual = (SETUP_COST + len(piece)) * (REAL_COST if piece[0].get_closest_marker("real") else 1)
+    return usual + sum(map(lasts, piece)) / TEST_S
+
+
+def lasts(item):
+    mark = item.get_closest_marker("lasts")
+    return mark.args[0] if mark else 0
 
 
 @pytest.hookimpl(wrapper=True)

@@ -37,12 +37,13 @@ def test_every_test_is_in_one_share_and_only_large_files_are_split(count):
         (["--share=3/2"], 4, "K from 1 to N"),
         (["--no-skips"], 1, "1 failed, 2 passed"),
         (["--stop-after=0"], 0, "3 skipped"),
+        (["--stop-after=500"], 0, "1 passed, 2 skipped"),
     ],
 )
 def test_the_options_decide_what_runs_and_what_fails(tmp_path, options, status, said):
     (tmp_path / "test_a.py").write_text("def test_one(): pass")
     (tmp_path / "test_b.py").write_text(
-        "import pytest\ndef test_two(): pass\ndef test_skips(): pytest.skip('no')"
+        "import pytest\n@pytest.mark.lasts(900)\ndef test_two(): pass\ndef test_skips(): pytest.skip('no')"
     )
     done = subprocess.run(
         [sys.executable, "-m", "pytest", "-q", "-p", "tests.shares", *options],
