@@ -123,7 +123,9 @@ def test_what_make_install_runs_brings_the_service_up_and_a_purge_leaves_nothing
 
     said = host.run("meshctl", "uninstall", "--purge")
     assert said.stdout.endswith("nothing is left\n")
-    assert said.stderr == ""  # no other host has counted on it
+    warning, _heading, *endpoints = said.stderr.splitlines()  # and no word of other hosts: there are none
+    assert warning == "warning: this disconnects 2 endpoint(s) on host1:"
+    assert [line.split()[0] for line in endpoints] == ["host1", "web"]
     assert host.sh("ip -o link; ip nexthop; ip route show table all; nft list ruleset").count("meshd") == 0
     assert sorted(each["ifname"] for each in json.loads(host.sh("ip -j link"))) == ["eth0", "lo"]
     assert host.sh("getent passwd; getent group") == users
