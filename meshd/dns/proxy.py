@@ -52,6 +52,8 @@ class Proxy:
         self._udp, self._tcp = listeners
         self._docker: _Exchange | None = None
         self._prober: Any = None
+        # Admits one TCP query per turn of the event loop, so that many connections get no larger share.
+        self._turn = trio.Lock()
 
     async def run(self) -> None:
         """Serve until cancelled."""
@@ -119,8 +121,9 @@ class Proxy:
     async def _converse(self, client: trio.SocketStream, scope: trio.CancelScope) -> None:
         """Answer a connection's queries one at a time, as Docker's resolver does."""
         while (request := await tcp.receive_message(client)) is not None and message.is_request(request):
-            self._connections.touch(self._container.key, scope, trio.current_time())
-            scope.deadline = trio.current_time() + tcp.IDLE_S
+            async with self._turn:
+                self._connections.touch(self._container.key, scope, trio.current_time())
+                scope.deadline = trio.current_time() + tcp.IDLE_S
             if (reply := await self._container.reply(request, tcp=True)) is not None:
                 self._answered()
             elif (reply := await self._ask_docker(request)) is None:

@@ -32,6 +32,7 @@ class HostResolvers:
     def __init__(self) -> None:
         self.own: list[str] = []  # the resolvers that the host itself uses now, in order
         self.redirected: list[str] = []  # all resolvers that a container may use, newest first
+        self.current: list[str] = []  # those of them that are not merely remembered
         self.search: list[str] = []
         self.sets_ndots = False
         self._texts: list[str] = []
@@ -45,6 +46,7 @@ class HostResolvers:
         known = "\n".join([*texts, self._history() or _read(run_dir / HISTORY)])
         self.own = servers(_values(texts[0], "nameserver"))
         self.redirected = [*filter(_is_routable, servers(_values(known, "nameserver")))][:REMEMBERED_MAX]
+        self.current = [*filter(_is_routable, servers(_values("\n".join(texts), "nameserver")))]
         domains = (each.strip(".").lower() for each in _values(known, "search", "domain"))
         self.search = [*dict.fromkeys(filter(None, domains))][:REMEMBERED_MAX]
         options = _values(texts[0], "options")

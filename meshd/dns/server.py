@@ -84,6 +84,11 @@ class Resolver:
         return self._resolvers.own
 
     @property
+    def current_resolvers(self) -> Sequence[str]:
+        """The redirected resolvers that the host still uses."""
+        return self._resolvers.current
+
+    @property
     def redirected(self) -> Sequence[str]:
         """The resolvers for which nftables redirects containers' queries to meshd's name server."""
         return self._resolvers.redirected
@@ -133,7 +138,7 @@ class Resolver:
         # The limits below leave half of the file descriptors for other work.
         descriptors = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
         open_queries = min(OPEN_QUERIES_MAX, descriptors // 4)
-        connections = min(CONNECTIONS_MAX, descriptors // 8)
+        connections = connections_max()
         router = functools.partial(self._route, flows)
         self._udp = UdpServer(self.directory, router, open_queries, self.queries, self._refused)
         streams = TcpServer(self.directory, router, connections, self.queries, self._refused)
@@ -222,6 +227,11 @@ class Resolver:
     def _alarm(self, why: str, hint: str = "", remedy: str = "") -> None:
         summary = f"containers do not find each other by name: {why}"
         self._cluster.alarms.report(ALARM(summary, hint, remedy=remedy))
+
+
+def connections_max() -> int:
+    """Return how many TCP clients a server may have, given the limit on file descriptors."""
+    return min(CONNECTIONS_MAX, resource.getrlimit(resource.RLIMIT_NOFILE)[0] // 8)
 
 
 def _listen() -> Iterator[socket.socket]:

@@ -24,6 +24,7 @@ from meshd import shell
 from meshd.alarms import Alarm, AlarmKind
 from meshd.config import API_READ_BYTES
 from meshd.docker import engine, helperlink
+from meshd.docker.binding import OWNER
 from meshd.docker.describe import Describer, may_be_dockers
 from meshd.docker.dnsproxies import DnsProxies
 from meshd.docker.engine import ContainerFacts
@@ -91,7 +92,9 @@ class ContainerNames:
     def review(self) -> None:
         """Raise the alarm docker-names if Docker's containers have been without names for a while."""
         cluster, now = self._cluster, trio.current_time()
-        alarm = self._alarm() if any(map(may_be_dockers, cluster.attachments.values())) else None
+        # Endpoints that were rebuilt from the kernel do not count: the host may have no Docker at all.
+        has_docker = any(each.owner.startswith(f"{OWNER}/") for each in cluster.attachments.values())
+        alarm = self._alarm() if has_docker else None
         self._failing_since = min(self._failing_since, now) if alarm else math.inf
         is_denied = cluster.settings.docker.names and isinstance(self._failure, PermissionError)
         cluster.alarms.update(ALARM, alarm if is_denied or now - self._failing_since >= PATIENCE_S else None)

@@ -137,17 +137,22 @@ class DnsHelper:
             self._nursery.start_soon(close, self._open.pop(key).close)
 
     async def _describe(self) -> None:
+        reached = False
+
+        async def tell(some: list[sandboxes.Sandbox]) -> None:
+            nonlocal reached
+            if not reached:
+                reached = True
+                await self._send(EngineState())
+            for each in some:
+                await self._send(Described(each))
+
         while True:
-            trouble = "Docker closed the connection"
+            reached, trouble = False, "Docker closed the connection"
             try:
-                async with contextlib.aclosing(sandboxes.follow(self._engine)) as changes:
-                    first = True
-                    async for some in changes:
-                        for news in [EngineState()] * first + [*map(Described, some)]:
-                            await self._send(news)
-                        first = False
-            except (*engine.UNANSWERED, trio.TooSlowError) as error:
-                trouble = engine.why(error)
+                await sandboxes.follow(self._engine, tell)
+            except* (*engine.UNANSWERED, trio.TooSlowError) as errors:
+                trouble = engine.why(errors.exceptions[0])
             await self._send(EngineState(f"{self._engine}: {trouble}"))
             await trio.sleep(RETRY_S)
 

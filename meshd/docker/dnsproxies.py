@@ -15,12 +15,14 @@ import trio
 
 from meshd.dns import message
 from meshd.dns.proxy import Proxy
-from meshd.dns.server import CONNECTIONS_MAX, Resolver
+from meshd.dns.resolvconf import servers
+from meshd.dns.server import Resolver, connections_max
 from meshd.dns.shares import Shares
-from meshd.docker import dnswarning, engine, sandboxes
+from meshd.dns.zone import DOMAIN, Client, contains
+from meshd.docker import binding, dnswarning, engine, sandboxes
 from meshd.docker.helperlink import Described, EngineState, HelperError, HelperLink, Verb
-from meshd.docker.sandboxes import Sandboxes
-from meshd.model import EndpointId
+from meshd.docker.sandboxes import Sandbox, Sandboxes
+from meshd.model import Address, EndpointId
 from meshd.runtime import wakeups
 from meshd.runtime.cluster import Cluster
 from meshd.state.networks.lan import LAN_DRIVERS
@@ -35,7 +37,9 @@ START_S = 30.0  # how long a new helper has for its first answer, on a host that
 # How long a starting container waits for the helper, which may itself be starting. The wait ends
 # earlier once the helper is known to be down.
 JOIN_S = 20.0
-DESCRIBED_S = 2.0  # how long a new container's first queries wait for Docker's description of it
+DESCRIBED_S = 8.0  # how long a container's first query for a cluster name waits for Docker's description
+FORWARDERS_S = 3.0  # how long an internal container's first outside query waits for its list of resolvers
+STARTING_S = 300.0  # how long after Join a busy Docker may still create the namespace
 CHECK_S, RECHECK_S = 30.0, 3.0  # intervals of the check that names resolve, after a success and a failure
 DOCKERS_TYPES = (message.A, message.AAAA, message.PTR, message.MX)  # Docker forwards all other queries
 
@@ -54,31 +58,64 @@ class _Container:
         self.proxy: Proxy | None = None
         self.failures = 0  # consecutive checks in which it could not resolve cluster names
         self.error = ""  # why the helper could not intercept its queries
-        self.forwarders: list[str] | None = None  # see sandboxes.forwarders; read only if there is no proxy
+        self.forwarders: list[str] | None = None  # see sandboxes.forwarders
         self.forwarders_known = False
         self.waited = False  # whether a query has waited for the current helper to describe the container
 
     async def reply(self, request: bytes, *, tcp: bool) -> bytes | None:
         """Return meshd's reply to a request, or None if Docker's resolver must answer."""
         owner, directory = self._owner, self._owner.resolver.directory
-        if not self.waited:
-            await owner.until(lambda: self.key in owner.sandboxes.by_key or bool(owner.trouble), DESCRIBED_S)
-            self.waited = True
         client, question = directory.container(self.endpoints), message.read(request)
         if client is None:
             return None
-        sandbox = owner.sandboxes.by_key.get(self.key)
-        # Docker 20.10 forwards queries from the host even for an internal network, so meshd answers them all.
-        # That is wrong if the container also has one of Docker's networks. It is needless with --dns, as
-        # Docker then forwards from inside the container, perhaps to a resolver on the internal network.
-        if client.internal and (not sandbox or sandbox.resolvers or len(sandbox.names) > len(self.endpoints)):
-            client = client._replace(internal=False)
-        if question is None:
-            return message.error(request, message.REFUSED) if client.internal else None
-        if sandbox and question.type in DOCKERS_TYPES and owner.sandboxes.resolves(sandbox, question.name):
+        ours = directory.reply_to(client._replace(internal=False), question, tcp=tcp) if question else None
+        if ours is None and not client.internal:
             return None
-        reply = directory.reply_to(client, question, tcp=tcp)
-        return None if reply is None else reply.pack(request)
+        if not self.waited:
+            await owner.until(lambda: self.key in owner.sandboxes.by_key or bool(owner.trouble), DESCRIBED_S)
+            self.waited = True
+        sandbox = owner.sandboxes.by_key.get(self.key)
+        if sandbox is None:  # Docker may have the same name, and the container may have Docker's networks
+            if ours and question and (owner.trouble or question.name.endswith(DOMAIN)):
+                return ours.pack(request)
+            return None if owner.trouble else message.error(request, message.SERVFAIL)
+        if question and question.type in DOCKERS_TYPES and owner.sandboxes.resolves(sandbox, question.name):
+            return None
+        if ours is None and await self._is_sealed(sandbox, client):
+            ours = directory.reply_to(client, question, tcp=tcp) if question else None
+            return ours.pack(request) if ours else message.error(request, message.REFUSED)
+        return None if ours is None else ours.pack(request)
+
+    async def _is_sealed(self, sandbox: Sandbox, client: Client) -> bool:
+        """Return whether a container whose meshd networks are all internal must get no outside names.
+
+        Docker 20.10 would forward its queries from the host. But the container may also have one of Docker's
+        networks, or a resolver of its own, which Docker queries from inside the container.
+        """
+        cluster = self._owner.cluster
+        owners = [cluster.attachments[id_].owner for id_ in self.endpoints if id_ in cluster.attachments]
+        others = [each for each in sandbox.names if not any(binding.owner(each) in one for one in owners)]
+        # Endpoints that were rebuilt from the kernel do not say which of Docker's networks is theirs.
+        if sandbox.resolvers or len(others) > sum(not one.startswith(binding.OWNER) for one in owners):
+            return False
+        with trio.move_on_after(FORWARDERS_S):  # daemon.json may name a resolver on the internal network
+            await self.read_forwarders(sandbox.container)
+        self.forwarders_known = True
+        networks = [cluster.networks[id_] for id_ in client.networks if id_ in cluster.networks]
+        ips = [Address(each, 0).packed for each in servers(self.forwarders or ()) if "%" not in each]
+        return not any(contains(network, ip) for network in networks for ip in ips)
+
+    async def read_forwarders(self, container: str) -> None:
+        """Ask Docker where it forwards the container's queries, unless that is known."""
+        settings, link = self._owner.cluster.settings.docker, self._owner.link
+        if self.forwarders_known or not (settings.names or link):
+            return
+        with contextlib.suppress(*engine.UNANSWERED, trio.TooSlowError, HelperError):
+            if link is None or settings.names:
+                self.forwarders = await sandboxes.forwarders(settings.socket, container)
+            else:
+                self.forwarders = await link.ask("forwarders", container)
+            self.forwarders_known = True
 
     async def socket(self, kind: Verb) -> trio.socket.SocketType:
         """Open a socket in the container's network namespace. Raises OSError."""
@@ -94,11 +131,11 @@ class DnsProxies:
     """Keeps a proxy in each container while the helper unit is connected (``serve``)."""
 
     def __init__(self, cluster: Cluster) -> None:
-        self._cluster = cluster
+        self.cluster = cluster
         self._containers: dict[str, _Container] = {}
         # Docker's id and the sandbox's key for each endpoint's container, as Docker has reported them.
         self._reported: dict[EndpointId, tuple[str, str]] = {}
-        self._connections = Shares(CONNECTIONS_MAX, trio.CancelScope.cancel)
+        self._connections = Shares(connections_max(), trio.CancelScope.cancel)
         self._changed, self._progress, self._beat_now = trio.Event(), trio.Event(), trio.Event()
         self.expected = False  # whether a starting container should wait for the helper
         self.link: HelperLink | None = None
@@ -108,7 +145,7 @@ class DnsProxies:
     @property
     def resolver(self) -> Resolver:
         """The daemon's name server."""
-        return self._cluster.part(Resolver)
+        return self.cluster.part(Resolver)
 
     def changed(self) -> None:
         """Note that a local endpoint was added, moved into a container or removed."""
@@ -174,7 +211,7 @@ class DnsProxies:
 
     def _wanted(self) -> dict[str, list[EndpointId]]:
         """Return each container's endpoints by its key, except for containers that are only on the LAN."""
-        cluster = self._cluster
+        cluster = self.cluster
         self._reported = {id_: each for id_, each in self._reported.items() if id_ in cluster.attachments}
         found: dict[str, list[EndpointId]] = {}
         for id_, attachment in cluster.attachments.items():
@@ -224,16 +261,18 @@ class DnsProxies:
             with trio.fail_after(patience):
                 dropped = await link.ask("ping") or []
             self.expected, patience = True, engine.ANSWER_S
-            for container in [*self._containers.values()]:
-                if container.key in dropped:
-                    container.session.cancel()
-                elif container.proxy is not None:
-                    await container.proxy.beat()
+            async with trio.open_nursery() as nursery:
+                for container in self._containers.values():
+                    if container.key in dropped:
+                        container.session.cancel()
+                    elif container.proxy is not None:
+                        nursery.start_soon(container.proxy.beat)
             with trio.move_on_at(wakeups.after(BEAT_S if self._containers else IDLE_BEAT_S)):
                 await self._beat_now.wait()
 
     async def _keep(self, container: _Container) -> None:
         """Run a container's proxy, or check how the container fares without one, until it has left."""
+        until = trio.current_time() + STARTING_S
         with container.life:
             while True:
                 with trio.CancelScope() as container.session:
@@ -244,6 +283,9 @@ class DnsProxies:
                         container.error = str(errors.exceptions[0])
                     except* Exception as errors:  # a bug here must not stop the daemon
                         log.error("a container's DNS proxy failed", exc_info=errors)
+                    if self.link and container.starting and not container.id and trio.current_time() < until:
+                        await trio.sleep(0.1)  # Docker may still be about to create the namespace
+                        continue
                     await trio.sleep(RECHECK_S)
                     await self._check(container, lambda: self._reaches_name_server(container))
                     await trio.sleep(0 if container.failures == 1 else CHECK_S)
@@ -255,13 +297,14 @@ class DnsProxies:
         def answered() -> None:
             self.resolver.queries["answered"] += 1
 
+        container.starting = container.starting and not container.id  # Docker reports it once it has started
         await link.ask("await" if container.starting else "intercept", container.key)
-        container.intercepted, container.starting = True, False
+        container.intercepted = True
         self._notify()
         udp, tcp = await link.sockets("listeners", container.key)
         with udp, tcp:
             container.proxy = proxy = Proxy(container, [udp, tcp], self._connections, answered)
-            container.error = ""
+            container.error, container.starting = "", False
             try:
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(proxy.run)
@@ -280,31 +323,21 @@ class DnsProxies:
 
     async def _reaches_name_server(self, container: _Container) -> bool:
         """Return False if Docker does not forward the queries of a container without a proxy to meshd."""
-        settings, resolver = self._cluster.settings.docker, self.resolver
-        client = resolver.directory.container(container.endpoints)
+        if container.id:
+            await container.read_forwarders(container.id)
+        client, endpoints = self.resolver.directory.container(container.endpoints), self.cluster.endpoints
         # Without a source of facts there is nothing to judge by, and the alarm docker-names says so.
-        with contextlib.suppress(*engine.UNANSWERED, trio.TooSlowError, HelperError):
-            if client is None or not container.id:
-                return True
-            if not container.forwarders_known:
-                if settings.names:
-                    container.forwarders = await sandboxes.forwarders(settings.socket, container.id)
-                elif self.link is not None:
-                    container.forwarders = await self.link.ask("forwarders", container.id)
-                else:
-                    return True
-                container.forwarders_known = True
-            endpoints = self._cluster.endpoints
-            ips = [ip for id_ in container.endpoints if id_ in endpoints for ip in endpoints[id_].ips]
-            return dnswarning.is_forwarded(resolver, container.forwarders, ips, internal=client.internal)
-        return True
+        if client is None or not container.forwarders_known:
+            return True
+        ips = [ip for id_ in container.endpoints if id_ in endpoints for ip in endpoints[id_].ips]
+        return dnswarning.is_forwarded(self.resolver, container.forwarders, ips, internal=client.internal)
 
     def _review(self) -> None:
-        endpoints = self._cluster.endpoints
+        endpoints = self.cluster.endpoints
         failing = [
             dnswarning.Failing(min(names), each.proxy is not None, each.error if self.link else "")
             for each in self._containers.values()
             if each.failures > 1
             and (names := [endpoints[id_].name for id_ in each.endpoints if id_ in endpoints])
         ]
-        self._cluster.alarms.update(dnswarning.ALARM, dnswarning.alarm(failing))
+        self.cluster.alarms.update(dnswarning.ALARM, dnswarning.alarm(failing))

@@ -60,6 +60,7 @@ def alarm(failing: Sequence[Failing]) -> Alarm | None:
     cause = f"failed: {first.error}" if first.error else "is not running"
     return ALARM(
         f"{symptom}: Docker does not forward their queries to meshd, and the unit meshd-docker-names {cause}",
-        f"recreate them with --dns {NAME_SERVERS[0]}, or change Docker's settings",
+        "under systemd, reinstall meshd's units and restart meshd-docker-names.socket; otherwise recreate "
+        f"the containers with --dns {NAME_SERVERS[0]}, or change Docker's settings",
         remedy="meshctl docker dns",
     )

@@ -67,7 +67,7 @@ class LabelStore:
             return msgspec.json.decode(path.read_bytes(), type=dict[str, str])
         except FileNotFoundError:
             return None
-        except (OSError, ValueError) as error:
+        except (OSError, msgspec.DecodeError, ValueError) as error:
             log.warning(
                 "cannot read a container's saved labels", file=str(path), error=str(error), seldom=True
             )

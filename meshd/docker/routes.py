@@ -15,7 +15,7 @@ class DockerDnsShape(msgspec.Struct, frozen=True):
     """How Docker's containers on this host reach meshd's name server.
 
     ``helper`` is true if the daemon may use the unit meshd-docker-names, with which Docker needs no setting.
-    ``resolvers`` are the site's resolvers whose queries meshd redirects, the current ones first. ``problem``
+    ``resolvers`` are the site's resolvers whose queries meshd redirects, without former ones. ``problem``
     is the text of the alarm docker-dns, or empty.
     """
 
@@ -29,7 +29,7 @@ async def _show_docker_dns(call: Call) -> DockerDnsShape:
     cluster = call.cluster
     return DockerDnsShape(
         os.access(Path(cluster.settings.host.run_dir, SOCKET), os.W_OK),
-        [*cluster.part(Resolver).redirected],
+        [*cluster.part(Resolver).current_resolvers],
         cluster.alarms.get(dnswarning.ALARM.code, ""),
     )
 

@@ -9,7 +9,7 @@ import io
 import re
 import tarfile
 from collections import Counter
-from collections.abc import AsyncGenerator
+from collections.abc import Awaitable, Callable
 from ipaddress import ip_address
 from urllib.parse import quote
 
@@ -19,6 +19,7 @@ import trio
 from meshd.docker import engine
 
 FILTERS = '{"type":["network","container"],"event":["start","die","connect","disconnect","rename"]}'
+RETRY_S = 2.0
 DEFAULT_BRIDGE = "bridge"  # Docker resolves no names on this network
 # Docker 26 and later list the resolvers to which they forward in a comment in the container's resolv.conf.
 _FORWARDERS = re.compile(rb"^# ExtServers: \[(.{0,1000})\]$", re.MULTILINE)
@@ -65,33 +66,52 @@ def _named(sandbox: Sandbox) -> list[tuple[str, str]]:
     return [(network, name) for network, names in sandbox.names.items() for name in names]
 
 
-async def follow(path: str) -> AsyncGenerator[list[Sandbox], None]:
-    """Yield all running containers, and then each container that changes, until the event stream ends.
+async def follow(path: str, tell: Callable[[list[Sandbox]], Awaitable[None]]) -> None:
+    """Call ``tell`` with all running containers, and then with each that changes, until the events end.
 
-    Raises engine.UNANSWERED, trio.TooSlowError.
+    Raises engine.UNANSWERED or trio.TooSlowError, possibly in an exception group.
     """
-    async with await trio.open_unix_socket(path) as stream:
+    running: dict[str, trio.CancelScope] = {}  # with the scope of each container's retries
+
+    async def retry(container: str, scope: trio.CancelScope) -> None:
+        with scope:
+            found = None
+            while found is None:
+                await trio.sleep(RETRY_S)
+                found = await _inspect(path, container)
+            await tell([found])
+
+    async def describe(container: str) -> list[Sandbox]:
+        """Inspect a container. If Docker fails, the last description stays until a retry succeeds."""
+        running.pop(container, trio.CancelScope()).cancel()
+        running[container] = trio.CancelScope()
+        if (found := await _inspect(path, container)) is None:
+            nursery.start_soon(retry, container, running[container])
+        return [] if found is None else [found]
+
+    async with await trio.open_unix_socket(path) as stream, trio.open_nursery() as nursery:
         events = engine.Exchange(stream)
         await events.ask(f"/events?filters={quote(FILTERS)}")
-        running = {each.Id for each in await engine.get(path, "/containers/json", list[engine.Listed])}
-        yield [await _inspect(path, each) for each in running]
+        listed = await engine.get(path, "/containers/json", list[engine.Listed])
+        await tell([found for each in listed for found in await describe(each.Id)])
         async with contextlib.aclosing(events.lines()) as lines:
             async for line in lines:
                 event = msgspec.json.decode(line, type=engine.Event)
                 if event.Action == "die":
-                    running.discard(event.container)
-                    yield [Sandbox(event.container)]
+                    running.pop(event.container, trio.CancelScope()).cancel()
+                    await tell([Sandbox(event.container)])
                 # A starting container's `connect` is skipped: Docker would answer only after the start.
                 elif event.Action == "start" or event.container in running:
-                    running.add(event.container)
-                    yield [await _inspect(path, event.container)]
+                    await tell(await describe(event.container))
+        nursery.cancel_scope.cancel()
 
 
-async def _inspect(path: str, container: str) -> Sandbox:
+async def _inspect(path: str, container: str) -> Sandbox | None:
+    """Describe a container, or return None if Docker does not. One that is gone also has a `die` event."""
     try:
         found = await engine.get(path, f"/containers/{quote(container, safe='')}/json", engine.Container)
-    except (engine.Refused, trio.TooSlowError):  # the container is gone, or dockerd is stuck with it
-        return Sandbox(container)
+    except (engine.Refused, trio.TooSlowError):
+        return None
     joined = {name: each for name, each in (found.NetworkSettings.Networks or {}).items() if each.EndpointID}
     return Sandbox(
         container,
@@ -124,4 +144,5 @@ async def forwarders(path: str, container: str) -> list[str] | None:
         file = tar.extractfile(member) if member is not None and member.isfile() else None
         if file is not None and (listed := _FORWARDERS.search(file.read())):
             return listed[1].decode(errors="replace").split()
-    return (await _inspect(path, container)).resolvers or None
+    found = await _inspect(path, container)
+    return (found.resolvers or None) if found else None

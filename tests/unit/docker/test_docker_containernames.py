@@ -14,7 +14,7 @@ import trio
 import trio.testing
 
 from meshd import config
-from meshd.docker import containernames, namesender
+from meshd.docker import containernames, namesender, sandboxes
 from meshd.docker.containernames import ContainerNames
 from meshd.docker.engine import BODY_MAX_BYTES
 from meshd.endpoints import amend
@@ -402,3 +402,20 @@ async def test_an_engine_that_stays_away_raises_an_alarm_only_while_docker_has_e
         await detach(cluster, *cluster.endpoints, force=True)
         names.review()
         assert cluster.alarms == {}
+
+
+async def test_a_container_that_docker_fails_to_describe_is_inspected_again(autojump_clock):
+    async with site() as (_, engine, nursery):
+        told = []
+
+        async def tell(some):
+            told.extend(some)
+
+        engine.containers["c1"] = None
+        await nursery.start(engine.serve)
+        nursery.start_soon(sandboxes.follow, engine.path, tell)
+        await trio.sleep(30)
+        assert told == []
+        engine.containers["c1"] = shown("/Web")
+        await until(lambda: told)
+        assert told[0].names == {NET: ["web", "web.blue"]}

@@ -1,0 +1,53 @@
+"""Who answers a Docker container's query: meshd, Docker's resolver, or nobody yet."""
+
+import dns.message
+import dns.rcode
+import pytest
+
+from meshd.dns.server import Resolver
+from meshd.docker import dnsproxies
+from meshd.docker.dnsproxies import DnsProxies
+from meshd.docker.sandboxes import Sandbox
+from meshd.endpoints.request import AttachRequest, Netns
+from meshd.model import UNKNOWN_NETNS
+from meshd.networks import networks
+from meshd.state.networks.request import NetworkRequest
+from tests.support.cluster import BOOT
+from tests.support.world import World, attach
+
+NET, DOCKER = "n" * 64, None
+ONLY_OURS, ALSO_DOCKERS = {NET: []}, {NET: [], "own": ["db"]}
+
+
+@pytest.mark.parametrize(
+    ("internal", "networks_seen", "forwarders", "name", "answer"),
+    [
+        (False, ONLY_OURS, None, "db", "NOERROR"),
+        (False, ONLY_OURS, None, "example.org", DOCKER),
+        (False, ALSO_DOCKERS, None, "db", DOCKER),
+        (False, None, None, "db", "SERVFAIL"),
+        (False, None, None, "db.mesh.internal", "NOERROR"),
+        (False, None, None, "example.org", DOCKER),
+        (True, None, None, "example.org", "SERVFAIL"),
+        (True, ONLY_OURS, None, "example.org", "NXDOMAIN"),
+        (True, ONLY_OURS, ["host(127.0.0.53)", "192.0.2.53"], "example.org", "NXDOMAIN"),
+        (True, ONLY_OURS, ["10.1.0.53"], "example.org", DOCKER),
+        (True, ALSO_DOCKERS, None, "example.org", DOCKER),
+        (True, {"own": []}, None, "example.org", DOCKER),  # Docker has yet to report the new network
+    ],
+)
+async def test_who_answers(autojump_clock, internal, networks_seen, forwarders, name, answer):
+    (cluster,) = World().hosts
+    await networks.create_network(
+        cluster, NetworkRequest("blue", "overlay", ("10.1.0.0/24",), internal=internal)
+    )
+    request = AttachRequest("blue", Netns(UNKNOWN_NETNS, BOOT), "eth", name="db")
+    made = await attach(cluster, request, f"docker/{NET}/{'e' * 64}")
+    await cluster.part(Resolver).directory.load()
+    proxies = cluster.part(DnsProxies)
+    container = dnsproxies._Container("key", proxies)
+    container.endpoints, container.forwarders = frozenset([made.id]), forwarders
+    if networks_seen is not None:
+        proxies.sandboxes.put(Sandbox("c1", "key", networks_seen))
+    reply = await container.reply(dns.message.make_query(name, "A").to_wire(), tcp=False)
+    assert (reply and dns.rcode.to_text(dns.message.from_wire(reply).rcode())) == answer
