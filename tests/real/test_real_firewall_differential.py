@@ -219,12 +219,15 @@ def test_a_host_with_meshd_opens_no_more_than_one_without(packages, archive, doc
         assert ("app>8080", 4) in meshed.open("app>8080")
         assert ask(meshed.host, "status")["health"] == []
 
+        programs = ("iptables", "ip6tables") if docker >= 28 else ("iptables",)
+        restrict = "".join(f"{program} -I DOCKER-USER -i eth0 -j DROP; " for program in programs)
+        meshed.host.sh(restrict)
+        assert meshed.open("lan>8081") == (set() if docker >= 28 else {("lan>8081", 6)})
+        meshed.host.sh(restrict.replace(" -I ", " -D "))
+
+        # This comes last, because Docker takes a while to restore its chains after firewalld's reload.
         meshed.host.sh(FORBID_LAN[firewall])
         meshed.becomes(OWN, both("lan>8081"))
-        programs = ("iptables", "ip6tables") if docker >= 28 else ("iptables",)
-        for program in programs:
-            meshed.host.sh(f"{program} -I DOCKER-USER -i eth0 -j DROP")
-        assert meshed.open("lan>8081") == (set() if docker >= 28 else {("lan>8081", 6)})
 
 
 def test_an_upgrade_removes_the_rules_that_overrode_dockers_and_the_operators(
