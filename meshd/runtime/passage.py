@@ -59,7 +59,7 @@ class Passage:
         with self._attempt():
             edits = self._openings.ensure("forward", wanted=self._in_use and self._may_open)
             self._note(edits)
-            repaired += [named(chain) for chain, what in edits if what == "restored"]
+            repaired += [named(chain) for chain, kind in edits if kind == "restored"]
             internal = self._openings.unfiltered_bridges() if self._in_use else set()
             self._openings.repair_queries()
         with self._attempt():
@@ -102,7 +102,7 @@ class Passage:
     def _note(self, edits: list[Edit]) -> None:
         self.blocked = {named(chain): error for chain, error in self._openings.blocked["forward"].items()}
         self._reports += [
-            reports.ForwardAcceptsChanged(chain, what == "added")
-            for chain, what in edits
-            if what != "restored"
+            reports.ForwardAcceptsChanged(chain, kind == "added")
+            for chain, kind in edits
+            if kind != "restored"
         ]

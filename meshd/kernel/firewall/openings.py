@@ -27,7 +27,7 @@ class Edit(NamedTuple):
     """A change that meshd has made to its rules in a forward chain."""
 
     chain: Chain
-    what: Literal["added", "removed", "restored"]
+    kind: Literal["added", "removed", "restored"]
 
 
 class _Difference(NamedTuple):
@@ -95,7 +95,7 @@ class Openings:
             self.blocked[hook] = blockers.of_queries(self.firewalls(), refused)
             return []
         self.blocked[hook] = refused | blockers.of_forwarding(firewalls) if wanted else {}
-        edits = [Edit(each.chain, what) for each in done if (what := self._kind(each))]
+        edits = [Edit(each.chain, kind) for each in done if (kind := self._kind(each))]
         self._opened = {each.chain for each in differences if each.want and each.chain not in refused}
         return edits
 

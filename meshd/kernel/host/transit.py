@@ -86,7 +86,7 @@ class Transit:
     def _versions(self) -> frozenset[int]:
         """Return the IP versions that the table has to limit.
 
-        If somebody turns meshd's forwarding off, the table stays, so that it is safe to turn on again.
+        If another program turns meshd's forwarding off, the table stays, so that it is safe to turn on again.
         """
         values = {version: _read(version, "all", "forwarding") for version in (4, 6)}
         return frozenset(
@@ -109,7 +109,7 @@ def _devices() -> list[str]:
 
 
 def _routers(version: int, devices: Iterable[str]) -> list[str]:
-    """Return the devices that somebody else has set to forward."""
+    """Return the devices that the operator has set to forward."""
     return [name for name in devices if _read(version, name, DEVICE_SWITCH[version]) == 1]
 
 

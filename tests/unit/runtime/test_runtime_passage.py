@@ -73,11 +73,11 @@ async def test_a_switch_that_somebody_else_sets_is_theirs_without_any_event(
 async def test_another_firewalls_changes_need_no_comparison_and_are_no_fight(rig, nursery, autojump_clock):
     await start(rig, nursery)
     dumps = rig.kernel.dumps
-    for what in ("added", "removed") * FIGHT_REPAIRS_PER_MIN:
-        rig.kernel.openings.edits = [Edit(FORWARD_CHAIN, what)]
+    for kind in ("added", "removed") * FIGHT_REPAIRS_PER_MIN:
+        rig.kernel.openings.edits = [Edit(FORWARD_CHAIN, kind)]
         rig.event(OTHER_FIREWALL)
         await trio.sleep(1)
-        assert rig.forward_chains.pop() == (FORWARD_CHAIN, what == "added")
+        assert rig.forward_chains.pop() == (FORWARD_CHAIN, kind == "added")
     assert (rig.repairs, rig.fights, rig.kernel.dumps) == ([], [], dumps)
 
 
