@@ -38,6 +38,7 @@ APPLIED = [
     "systemd-sysusers meshd.conf",
     "systemd-tmpfiles --create --prefix=/etc/meshd --prefix=/var/lib/meshd --prefix=/run/meshd meshd.conf",
     f"/bin/sh {TEXTS}/apply-sysctl /{ACCEPT_RA} /usr/local/lib/sysctl.d/90-meshd.conf",
+    f"/bin/sh {TEXTS}/check-docker",
 ]
 MEMBERS = [{"name": "host1", "state": "alive", "self": True}, {"name": "host2", "state": "alive"}]
 TOKEN = encode(Token(("127.0.0.2:7947",), new_key(bytes(34))))
