@@ -240,7 +240,7 @@ class Engine:
 
         def start(peer: socket.socket) -> subprocess.Popen[bytes]:
             argv = self._argv(sys.executable, "-m", "meshd", "--config", str(config), "--docker-names")
-            started.append(subprocess.Popen(argv, stdin=peer))
+            started.append(subprocess.Popen(["nice", "-n", "-10", *argv], stdin=peer))  # the unit's Nice=
             return started[-1]
 
         with self._activated("docker-names.sock", start):

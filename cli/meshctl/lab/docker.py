@@ -28,7 +28,7 @@ ENGINE = """
 mount --bind /proc/sys/net /proc/sys/net
 mount --rbind /proc/sys /proc/sys
 mount -o remount,bind,ro /proc/sys
-systemd-socket-activate --inetd --accept --listen /run/meshd/docker-names.sock \
+nice -n -10 systemd-socket-activate --inetd --accept --listen /run/meshd/docker-names.sock \
   "$1" -m meshd --config /dev/null --docker-names &
 # On a real host, Docker finds forwarding off, and therefore sets the policy of FORWARD to DROP.
 [ -e /run/docker.json ] || echo 0 >/proc/sys/net/ipv4/ip_forward
@@ -40,7 +40,7 @@ exec dockerd --config-file /run/docker.json --data-root /run/docker-data --stora
 """A shell script that starts dockerd. Its arguments are meshd's Python and the name of the host's cgroup.
 
 As on the rest of the host, only network sysctls are writable. systemd-socket-activate stands in for
-meshd-docker-names.socket.
+meshd-docker-names.socket, and gives the helper the same priority as its unit does.
 """
 
 
