@@ -39,7 +39,8 @@ def run(
             about, errno=error.errno or 0, words=f"nft cannot be run: {error.strerror}"
         ) from None
     with process:
-        echoes.child(process.pid)
+        if script:  # a listing causes no events, and would only displace the pid of an earlier change
+            echoes.child(process.pid)
         try:
             output, words = process.communicate(script, NFT_TIMEOUT_S)
         except subprocess.TimeoutExpired:

@@ -33,8 +33,8 @@ class Counting:
         self.dumped.append(trio.current_time())
         return self._namespace.dump(mark, firewall)
 
-    def apply(self, todo, peers=None):
-        return self._namespace.apply(todo, peers)
+    def __getattr__(self, name):
+        return getattr(self._namespace, name)
 
 
 class Tee:

@@ -66,8 +66,8 @@ class Running:
         self.dumps += 1
         return self._namespace.dump(mark, firewall)
 
-    def apply(self, todo, peers=None):
-        return self._namespace.apply(todo, peers)
+    def __getattr__(self, name):
+        return getattr(self._namespace, name)
 
     @contextlib.asynccontextmanager
     async def started(self):
