@@ -25,6 +25,8 @@ def interpret(given: Mapping[str, str], networks: Mapping[EndpointId, Network]) 
     ``networks`` maps each of the container's endpoints to its network.
     """
     compose = {key: given[key] for key in COMPOSE_LABELS if key in given}
+    one_off = given.get(COMPOSE_ONE_OFF) == "True"
+    compose |= {COMPOSE_ONE_OFF: "True"} if one_off else {}
     valid, problems = labels.split_invalid(labels.with_prefix(given, labels.CONTAINER_PREFIX) | compose)
     problems += [
         f"label {key[:80]!r} is unknown; meshd reads {declared.LABEL} and {labels.CONTAINER_PREFIX}KEY"
@@ -35,7 +37,7 @@ def interpret(given: Mapping[str, str], networks: Mapping[EndpointId, Network]) 
     ]
     services = {}
     # Skip containers of `docker compose run`: they have the service's labels, but run another command.
-    if declared.LABEL in given and given.get(COMPOSE_ONE_OFF) != "True":
+    if declared.LABEL in given and not one_off:
         try:
             services = _place(declared.parse(given[declared.LABEL], given.get(COMPOSE_SERVICE, "")), networks)
         except BadRequest as error:

@@ -19,6 +19,7 @@ import structlog
 import trio
 
 from meshd.config import API_READ_BYTES
+from meshd.state import compose
 from meshd.state.readiness import Health
 
 log = structlog.get_logger("meshd.docker")
@@ -35,9 +36,8 @@ FILTERS = (
 )
 
 LABEL_PREFIX = "meshd."
-COMPOSE_SERVICE = "com.docker.compose.service"
-COMPOSE_LABELS = (COMPOSE_SERVICE, "com.docker.compose.project")
-COMPOSE_ONE_OFF = "com.docker.compose.oneoff"  # "True" on the containers of `docker compose run`
+COMPOSE_SERVICE, COMPOSE_ONE_OFF = compose.SERVICE, compose.ONE_OFF
+COMPOSE_LABELS = (compose.SERVICE, compose.PROJECT)
 COMPOSE_HASH = "com.docker.compose.config-hash"  # a label that Compose sets on containers, but not on images
 # Limits on the labels passed on for one container. The daemon later applies stricter ones.
 LABELS_MAX, LABEL_MAX_CHARS = 64, 1024

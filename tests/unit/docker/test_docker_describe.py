@@ -12,6 +12,7 @@ from meshd.services import declared, manage
 from meshd.services.declared import NOT_APPLIED, Declared
 from meshd.services.spec import ServiceUpdate
 from meshd.services.table import ServiceTable
+from meshd.state import compose
 from tests.support.attaching import ask, made
 from tests.support.world import World, attach
 
@@ -118,6 +119,7 @@ async def test_a_one_off_container_is_no_backend(host):
     container = await Container.on(host, "front")
     await container.has({"meshd.service": "80", COMPOSE_SERVICE: "web", COMPOSE_ONE_OFF: "True"})
     assert (services(host), container["front"].aliases) == ({}, ())
+    assert compose.origin(container["front"].labels) == ("", "web", True)
 
 
 async def test_a_label_never_changes_a_service_but_says_how_to(host):
