@@ -435,6 +435,8 @@ class Service(Extensible, frozen=True, array_like=True, gc=False):
     check: Short = ""  # the health check, such as "tcp:80" (services/checkspec.py)
     affinity: bool = False  # connections from one client address all go to the same backend
     proof: Proof = b""
+    # The host names under which Traefik serves the service (feeds/traefik.py), sorted and in lower case.
+    https: Annotated[tuple[Short, ...], msgspec.Meta(max_length=256)] = ()
 
 
 class Rule(Extensible, frozen=True, array_like=True, gc=False):

@@ -18,7 +18,10 @@ from meshd.services.table import ServiceTable
 from meshd.services.trust import state_is_current
 
 LABEL = "meshd.service"
-FORM = "[NAME] PORT[:BACKEND_PORT]... [publish=HOST_PORT:PORT] [check=CHECK] [affinity] [network=NETWORK]"
+FORM = (
+    "[NAME] PORT[:BACKEND_PORT]... [publish=HOST_PORT:PORT] [https=HOST_NAME] [check=CHECK] [affinity] "
+    "[network=NETWORK]"
+)
 NOT_APPLIED = AlarmKind("service-label", check="names")
 
 _PORT = re.compile(r"[0-9]+([:/].*)?")
@@ -40,12 +43,12 @@ def parse(text: str, default_name: str) -> Declaration:
     words, name = text.split(), default_name
     if words and not _PORT.fullmatch(words[0]) and "=" not in words[0] and words[0] != "affinity":
         name = words.pop(0)
-    ports, options = [], dict[str, list[str]](publish=[], check=[], network=[])
+    ports, options = [], dict[str, list[str]](publish=[], https=[], check=[], network=[])
     for word in words:
         key, _, value = word.partition("=")
         if _PORT.fullmatch(word):
             ports.append(word)
-        elif value and key in options and (key == "publish" or not options[key]):
+        elif value and key in options and (key in ("publish", "https") or not options[key]):
             options[key].append(value)
         elif word != "affinity":
             raise BadRequest(f"{word[:80]!r} is unknown or repeated", f"write {FORM}")
@@ -53,7 +56,7 @@ def parse(text: str, default_name: str) -> Declaration:
         raise BadRequest(f"it names no {'port' if name else 'service'}", f"write {FORM}")
     wanted = Settings(
         tuple(ports), (), tuple(options["publish"]), "".join(options["check"]), "affinity" in words
-    )
+    )._replace(https=tuple(options["https"]))
     return Declaration(spec.parse_name(name), spec.parse_settings(wanted), "".join(options["network"]))
 
 
@@ -114,6 +117,7 @@ def _differences(service: Service, settings: Settings) -> list[str]:
     for flag, declared, has in (
         ("--port", settings.ports, service.ports),
         ("--publish", settings.published, service.published),
+        ("--https", settings.https, service.https),
     ):
         if not {*declared} <= {*has}:
             flags += [word for value in declared for word in (flag, value)]

@@ -42,6 +42,7 @@ class ServiceShape(msgspec.Struct, frozen=True):
     selector: list[str]
     check: str
     affinity: bool
+    https: list[str]
     created: float
     backends: list[BackendShape]
     warnings: list[str]
@@ -75,6 +76,7 @@ def show(cluster: Cluster, id_: ServiceId, warnings: Sequence[str] = ()) -> Serv
         selector=[*service.selector],
         check=service.check,
         affinity=service.affinity,
+        https=[*service.https],
         created=service.created_ms / 1000,
         backends=sorted(backends, key=lambda backend: (backend.endpoint, backend.host)),
         warnings=[*warnings],

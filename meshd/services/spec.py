@@ -18,10 +18,13 @@ from meshd.state.networks.lan import LAN_DRIVERS
 
 SERVICES_MAX = 16_384  # limit on the services that one host knows, across all networks
 PORTS_MAX = 32  # limit on a service's ports, and separately on its published ports
+HOST_NAMES_MAX = 32  # limit on the HTTPS host names of a service
 PORT_HIGHEST = 65_535
 PROTOCOLS = {"tcp": 6, "udp": 17}
 
 _NAME = re.compile(r"[a-z0-9]([a-z0-9_-]{0,61}[a-z0-9])?")
+_DNS_LABEL = r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?"
+_HOST_NAME = re.compile(rf"(?=.{{1,253}}\Z){_DNS_LABEL}(\.{_DNS_LABEL})*")
 _PORT = re.compile(r"([0-9]{1,5})(?::([0-9]{1,5}))?(?:/([A-Za-z]+))?")
 
 Text = Annotated[str, msgspec.Meta(max_length=255)]
@@ -39,6 +42,7 @@ class ServiceRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     published: tuple[Text, ...] = ()  # HOST_PORT[:PORT][/udp]
     check: Text = ""  # "tcp[:PORT]", "http[:PORT]:/PATH", or "" for none
     affinity: bool = False
+    https: tuple[Text, ...] = ()  # the host names under which Traefik serves the first TCP port
 
 
 class ServiceUpdate(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -49,6 +53,7 @@ class ServiceUpdate(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     published: tuple[Text, ...] | None = None
     check: Text | None = None
     affinity: bool | None = None
+    https: tuple[Text, ...] | None = None
 
 
 class Settings(NamedTuple):
@@ -59,6 +64,7 @@ class Settings(NamedTuple):
     published: tuple[str, ...]
     check: str
     affinity: bool
+    https: tuple[str, ...] = ()
 
 
 class PortMap(NamedTuple):
@@ -102,12 +108,24 @@ def parse_settings(wanted: ServiceRequest | Settings) -> Settings:
             "name the backends' port, as in tcp:8000 or http:8000:/ready",
         )
     selector = labels.parse(label for text in wanted.selector for label in text.split(","))
-    return Settings(_texts(ports), selector, _texts(published), str(check or ""), wanted.affinity)
+    https = _parse_host_names(wanted.https)
+    if https and all(each.protocol != "tcp" for each in ports):
+        raise BadRequest(
+            "https: the service has no TCP port", "add the port on which its backends serve HTTP"
+        )
+    return Settings(_texts(ports), selector, _texts(published), str(check or ""), wanted.affinity, https)
+
+
+def is_host_name(text: str) -> bool:
+    """Return whether a text is a plain DNS name in lower case, and so needs no quoting in a proxy's rule."""
+    return _HOST_NAME.fullmatch(text) is not None
 
 
 def settings_of(service: Service) -> Settings:
     """Return a service's current settings."""
-    return Settings(service.ports, service.selector, service.published, service.check, service.affinity)
+    return Settings(
+        service.ports, service.selector, service.published, service.check, service.affinity, service.https
+    )
 
 
 def check_network(network: Network, settings: Settings) -> None:
@@ -145,6 +163,18 @@ def check_port(service: Service) -> int | None:
 
 def _texts(ports: Iterable[PortMap]) -> tuple[str, ...]:
     return tuple(map(str, ports))
+
+
+def _parse_host_names(texts: tuple[str, ...]) -> tuple[str, ...]:
+    if len(texts) > HOST_NAMES_MAX:
+        raise BadRequest(f"https: {len(texts)} host names were given; the limit is {HOST_NAMES_MAX}")
+    for text in texts:
+        if not (text.isascii() and is_host_name(text.lower())):
+            raise BadRequest(
+                f"https: {text[:80]!r} is not a valid host name",
+                "write one name such as shop.example.com, in ASCII, without a scheme, port, path or wildcard",
+            )
+    return tuple(sorted({text.lower() for text in texts}))
 
 
 def _parse_ports(option: str, texts: tuple[str, ...], form: str) -> list[PortMap]:

@@ -29,8 +29,9 @@ SERVICES = Listing(
     Column("SELECTOR", "selector", wide=True),
     Column("CHECK", "check", wide=True),
     Column("AFFINITY", "affinity", wide=True),
+    Column("HTTPS", "https", wide=True),
 )
-SETTINGS = ("ports", "selector", "published", "check", "affinity")
+SETTINGS = ("ports", "selector", "published", "check", "affinity", "https")
 AFFINITY = "Send all connections from one client address to the same backend."
 
 
@@ -61,6 +62,12 @@ settings = together(  # shared by create and update
         help="Check each backend every second, on the first TCP port. tcp:PORT and http:PORT:/PATH "
         "name another port.",
     ),
+    repeatable(
+        "--https",
+        "https",
+        metavar="HOST_NAME",
+        text="Have Traefik send HTTPS requests for this host name to the first TCP port.",
+    ),
 )
 
 
@@ -88,6 +95,8 @@ def create(invocation: Invocation, /, **wanted: Any) -> None:
     """
     if not wanted["ports"]:
         raise click.UsageError("a service needs at least one --port, such as --port 80:8000")
+    if not wanted["https"]:
+        del wanted["https"]  # a daemon that has not been restarted since an upgrade would refuse the key
     response = invocation.client.post("services", body={**wanted, "check": wanted["check"] or ""})
     _show(invocation, created(response, f"service {response[1]['name']} already exists with these settings"))
 
@@ -115,6 +124,7 @@ def inspect(ctx: click.Context, names: tuple[str, ...]) -> None:
 @click.option("--no-select", is_flag=True, help="Select backends by the service's name again.")
 @click.option("--no-publish", is_flag=True, help="Close all published ports.")
 @click.option("--no-check", is_flag=True, help="Remove the health check.")
+@click.option("--no-https", is_flag=True, help="Remove the service's routes from Traefik.")
 @click.pass_obj
 def update(invocation: Invocation, /, name: str, **given: Any) -> None:
     """Change the settings of the service NAME. Its address stays the same.
@@ -126,13 +136,16 @@ def update(invocation: Invocation, /, name: str, **given: Any) -> None:
         ("select", "selector", ()),
         ("publish", "published", ()),
         ("check", "check", ""),
+        ("https", "https", ()),
     ):
         if given[f"no_{option}"]:
             if key in changes:
                 raise click.UsageError(f"--{option} and --no-{option} are mutually exclusive")
             changes[key] = empty
     if not changes:
-        raise click.UsageError("nothing to change: give --select, --port, --publish, --check or --affinity")
+        raise click.UsageError(
+            "nothing to change: give --select, --port, --publish, --check, --https or --affinity"
+        )
     _show(invocation, invocation.client.patch("services", name, body=changes))
 
 

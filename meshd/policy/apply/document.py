@@ -108,13 +108,14 @@ def _services(services: Table) -> dict[str, spec.Settings]:
     found = {}
     for key in services.values:
         table = services.table(key)
-        table.only("select", "ports", "publish", "check", "affinity", required=("ports",))
+        table.only("select", "ports", "publish", "check", "affinity", "https", required=("ports",))
         given = spec.Settings(
             ports=table.texts("ports"),
             selector=tuple(part.strip() for text in table.texts("select") for part in text.split(",")),
             published=table.texts("publish"),
             check=table.text("check"),
             affinity=table.flag("affinity"),
+            https=table.texts("https"),
         )
         with table.source.at(*table.place):
             name, settings = spec.parse_name(key), spec.parse_settings(given)

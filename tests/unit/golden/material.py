@@ -149,6 +149,9 @@ ITEMS: dict[str, Item] = {
         Kind.SERVICE, b"\x2c" * 16, Version(1 << 32 | 7, 2, B),
         Service(NET, "web", 5, (V4, V6), A, b"\xf1" * 16, 1_790_000_000_004, ("80:8000/tcp",), ("app=web",), ("8080:80/tcp",), "http:/ready", True),
     ),
+    "service-https": Item(
+        Kind.SERVICE, b"\x2e" * 16, Version(7, 0, A), Service(NET, "shop", 6, (V4,), A, ports=("80:80/tcp",), https=("shop.example.com",))
+    ),
     "service-removed": Item(
         Kind.SERVICE, b"\x2d" * 16, Version(7, 1 << 62, B), Service(NET, "db", 5, (V4,), A, b"\xf1" * 16), dead=True
     ),
