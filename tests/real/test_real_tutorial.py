@@ -5,9 +5,9 @@ import re
 import subprocess
 import sys
 import textwrap
-import time
 from pathlib import Path
 
+import manual
 import pytest
 
 from tests.support import dockers
@@ -16,15 +16,6 @@ pytestmark = [pytest.mark.long, pytest.mark.ci_docker, pytest.mark.timeout(900)]
 
 TEXT = (Path(__file__).parents[2] / "docs/tutorial.md").read_text()
 MESHCTL = str(Path(sys.executable).parent / "meshctl")
-STEP = re.compile(r"(?m)^    (host\d)# (.*)\n((?:    (?!host\d# ).*\n)*)")
-VARYING = re.compile(r"\b(10(\.\d+){3}(/\d+)?|[0-9a-f]{8,}|[\d.]+ ?m?s|\d+\.\d+)\b")
-SETTLE_S = 60
-
-
-def comparable(output):
-    """Return the lines in any order, without what differs from run to run."""
-    output = re.sub(r"\bshop-(\w+)-1\b", r"shop_\1_1", output)  # as the page says, Compose 2 uses hyphens
-    return sorted(" ".join(VARYING.sub("X", line).split()) for line in output.strip().splitlines())
 
 
 @pytest.fixture
@@ -47,17 +38,7 @@ def test_the_tutorial_works_as_printed(shell):
     (file,) = re.findall(r"(?m)^    services:\n(?:    .*\n)+", TEXT)
     for host in ("host1", "host2", "host3"):
         shell(host, "mkdir -p /opt/shop && cat >/opt/shop/compose.yaml", textwrap.dedent(file))
-    steps, token = STEP.findall(TEXT), "TOKEN"
-    assert len(steps) > 20
-    for host, line, shown in steps:
-        deadline = time.monotonic() + SETTLE_S
-        done = shell(host, line.replace("TOKEN", token))
-        while shown and comparable(done.stdout) != comparable(shown) and time.monotonic() < deadline:
-            time.sleep(1)  # a reader types more slowly than containers start
-            done = shell(host, line)
-        if shown:
-            assert comparable(done.stdout) == comparable(shown), f"{host}# {line}\n{done.stdout}"
-        else:
-            assert done.returncode == 0, f"{host}# {line}\n{done.stdout}"
-        token = next(iter(re.findall(r"meshd1\.\S+", done.stdout)), token)
-    assert shell("host1", "meshctl endpoint ls -q").stdout == ""
+    assert len(manual.steps(TEXT)) > 20
+    manual.follow(TEXT, shell)
+    for kind in ("endpoint", "service", "policy"):
+        assert shell("host3", f"meshctl {kind} ls -q").stdout == ""

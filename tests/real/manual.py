@@ -1,0 +1,48 @@
+"""Types the commands of a manual page as printed. Each must succeed, or print what the page shows below it, apart from
+addresses, ids and times."""
+
+import re
+import subprocess
+import textwrap
+import time
+from collections.abc import Callable
+
+STEP = re.compile(r"(?m)^    (host\d)# (.*)\n((?:    (?!host\d# ).*\n)*)")
+FILE = re.compile(r"(?i:(save|add)) [^`]*`(/\S+)`[^:]*:\n\n((?:    .*\n|\n(?=    ))+)")
+VARYING = re.compile(r"\b(10(\.\d+){3}(/\d+)?|[0-9a-f]{8,}|[\d.]+ ?m?s|\d+\.\d+)\b")
+SETTLE_S = 60
+
+Shell = Callable[[str, str], subprocess.CompletedProcess[str]]
+"""Types a line on the named host. The result's ``stdout`` includes the error output."""
+
+
+def steps(text: str) -> list[tuple[str, str, str]]:
+    """Return the host, the command line and the output shown for each command in the text."""
+    return STEP.findall(text)
+
+
+def files(text: str) -> dict[str, str]:
+    """Return the blocks that the text introduces with "Save ... `PATH`:" or "Add ... `PATH`:", by path."""
+    return {path: textwrap.dedent(block) for _, path, block in FILE.findall(text)}
+
+
+def follow(text: str, shell: Shell) -> None:
+    """Type each command of the text. TOKEN stands for the last join token that a command printed."""
+    token = "TOKEN"
+    for host, line, shown in steps(text):
+        deadline = time.monotonic() + SETTLE_S
+        done = shell(host, line.replace("TOKEN", token))
+        while shown and _comparable(done.stdout) != _comparable(shown) and time.monotonic() < deadline:
+            time.sleep(1)  # a reader types more slowly than containers start
+            done = shell(host, line)
+        if shown:
+            assert _comparable(done.stdout) == _comparable(shown), f"{host}# {line}\n{done.stdout}"
+        else:
+            assert done.returncode == 0, f"{host}# {line}\n{done.stdout}"
+        token = next(iter(re.findall(r"meshd1\.\S+", done.stdout)), token)
+
+
+def _comparable(output: str) -> list[str]:
+    """Return the lines in any order, without what differs from run to run."""
+    output = re.sub(r"\bshop-(\w+)-1\b", r"shop_\1_1", output)  # Compose 1 uses underscores
+    return sorted(" ".join(VARYING.sub("X", line).split()) for line in output.strip().splitlines())
