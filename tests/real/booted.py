@@ -6,6 +6,7 @@ each host has an overlay of its own on it.
 """
 
 import hashlib
+import json
 import os
 import platform
 import secrets
@@ -33,6 +34,10 @@ SOURCES = ("/etc/apt/sources.list", "/etc/apt/sources.list.d/debian.sources")
 UDEV_UNITS = ("systemd-udevd.service", "systemd-udevd-kernel.socket", "systemd-udevd-control.socket")
 """These do not start where /sys is read-only, as it is here. udev can still configure new network devices, over netlink."""
 NOT_FORWARDING = {"ipv4/ip_forward": "0", "ipv6/conf/all/forwarding": "0"}  # the kernel's defaults
+WRITABLE_CGROUPS = """[Service]
+ExecStartPre=/bin/sh -c 'for tree in /sys/fs/cgroup/*; do mount -o remount,bind,rw $tree; done'
+"""
+"""A drop-in for the unit of a container runtime: systemd-nspawn mounts the control groups read-only."""
 BOOT_S = 60.0
 LOOK_EVERY_S = 0.02
 POWER_OFF = signal.SIGRTMIN + 4  # systemd(1)
@@ -84,6 +89,7 @@ class BootedHost:
     """Host ``number`` (from 1) of the lab ``lab``, whose network namespace labnet has made."""
 
     def __init__(self, lab: str, number: int, layers: Sequence[Path], scratch: Path) -> None:
+        self._lab, self._number = lab, number
         self.name = f"host{number}"
         self.machine = f"{lab}-{self.name}"
         self.ns = wires.host_namespace(lab, number)
@@ -173,6 +179,12 @@ class BootedHost:
         """Copy a file of this machine to ``place`` on the host."""
         shutil.copy(file, self.root / place.lstrip("/"))
 
+    def add_disk(self, place: str) -> None:
+        """Before the first boot, mount a plain folder at ``place``: Docker's overlays cannot be on the host's overlay."""
+        disk, mount_point = Path(tempfile.mkdtemp(dir=self.root.parent)), self.root / place.lstrip("/")
+        mount_point.mkdir(parents=True, exist_ok=True)
+        subprocess.run(["mount", "--bind", disk, mount_point], check=True)
+
     def power_off(self) -> None:
         """Shut down in order, as ``poweroff`` does."""
         self._stop(POWER_OFF)
@@ -180,6 +192,14 @@ class BootedHost:
     def pull_the_plug(self) -> None:
         """End everything on the host at once."""
         self._stop(signal.SIGKILL)
+
+    def clear_network(self) -> None:
+        """Give the host, which must be off, a new network namespace, as a real boot does. eth0 keeps its MAC address."""
+        (card,) = json.loads(wires.ip("-n", self.ns, "-json", "link", "show", "eth0"))
+        wires.ip("-n", self.ns, "link", "delete", "eth0")
+        wires.ip("netns", "delete", self.ns)
+        wires.make_host(self._lab, self._number, mac=card["address"])
+        wires.set_sysctls(self.ns, NOT_FORWARDING)
 
     def _stop(self, how: int) -> None:
         if self._process is None or self._process.poll() is not None:

@@ -8,7 +8,7 @@ from functools import partial
 from pathlib import Path
 
 import pytest
-from booted import ROOT, BootedHost, BootedLan, wait_for
+from booted import ROOT, WRITABLE_CGROUPS, BootedHost, BootedLan, wait_for
 from bootedmesh import (
     NETWORK,
     UNIT_S,
@@ -30,10 +30,6 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 
 IMAGE = "nginx"  # as docs/docker.md calls it: no registry is asked
 DAEMON = {"storage-driver": "vfs"}  # the hosts' root file systems are overlays already
-CGROUPS = """[Service]
-ExecStartPre=/bin/sh -c 'for tree in /sys/fs/cgroup/*; do mount -o remount,bind,rw $tree; done'
-"""
-"""systemd-nspawn mounts the control groups read-only."""
 DOCKER_S = 60.0
 SITE = "192.0.2.254"
 """The hosts' resolver, which is not there: meshd answers for it."""
@@ -52,7 +48,7 @@ def lan(packages: dict[str, Path], tmp_path_factory: pytest.TempPathFactory) -> 
             settings.write_text(json.dumps(DAEMON))
             drop_in = host.root / "etc/systemd/system/docker.service.d/cgroups.conf"
             drop_in.parent.mkdir()
-            drop_in.write_text(CGROUPS)
+            drop_in.write_text(WRITABLE_CGROUPS)
             host.put(archive, "/root/image.tar")
             host.sh(f"echo nameserver {SITE} >/etc/resolv.conf")
             host.sh("systemctl daemon-reload; systemctl restart docker")
@@ -226,7 +222,7 @@ def test_containerd_and_podman_detach_at_shutdown_and_attach_at_boot(lan: Booted
     first.write("/etc/containers/containers.conf", PODMAN)
     first.write("/etc/containers/storage.conf", STORAGE)
     first.write("/etc/systemd/system/task.service", TASK)
-    first.write("/etc/systemd/system/podman-restart.service.d/cgroups.conf", CGROUPS)
+    first.write("/etc/systemd/system/podman-restart.service.d/cgroups.conf", WRITABLE_CGROUPS)
     first.sh(
         f"meshctl cni install --network {NETWORK}; mkdir /root/rootfs; tar -xf /root/image.tar -C /root/rootfs"
     )

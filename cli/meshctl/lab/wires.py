@@ -95,32 +95,38 @@ def make_lan(lab: str, hosts: int, mtu: int = UNDERLAY_MTU) -> None:
         f"link set {LAN_BRIDGE} up",
     ])  # fmt: skip
     for number in range(1, hosts + 1):
-        host = host_namespace(lab, number)
-        ip("netns", "add", host)
-        # The settings of systemd/90-meshd.conf. A lab host also forwards for everyone, so it can be a router.
-        settings = {
-            "ipv4/ip_forward": "1",
-            "ipv4/conf/all/arp_notify": "1",
-            "ipv4/conf/all/send_redirects": "0",
-        }
-        if ipv6:
-            settings |= {"ipv6/conf/all/forwarding": "1", "ipv6/conf/all/ndisc_notify": "1"}
-        set_sysctls(host, settings)
-        batch(lan, [
-            f"link add p{number} mtu {mtu} type veth peer name eth0 mtu {mtu} netns {host}",
-            f"link set p{number} master {LAN_BRIDGE} up",
-        ])  # fmt: skip
+        make_host(lab, number, mtu)
+
+
+def make_host(lab: str, number: int, mtu: int = UNDERLAY_MTU, mac: str | None = None) -> None:
+    """Create a host's namespace and connect it to the LAN. By default, its MAC address is random."""
+    lan, ipv6 = lan_namespace(lab), IPV6_SETTINGS.exists()
+    host = host_namespace(lab, number)
+    ip("netns", "add", host)
+    # The settings of systemd/90-meshd.conf. A lab host also forwards for everyone, so it can be a router.
+    settings = {
+        "ipv4/ip_forward": "1",
+        "ipv4/conf/all/arp_notify": "1",
+        "ipv4/conf/all/send_redirects": "0",
+    }
+    if ipv6:
+        settings |= {"ipv6/conf/all/forwarding": "1", "ipv6/conf/all/ndisc_notify": "1"}
+    set_sysctls(host, settings)
+    batch(lan, [
+        f"link add p{number} mtu {mtu} type veth peer name eth0 mtu {mtu} netns {host}",
+        f"link set p{number} master {LAN_BRIDGE} up",
+    ])  # fmt: skip
+    batch(host, [
+        "link set lo up",
+        f"link set eth0 address {mac} up" if mac else "link set eth0 up",
+        f"addr add {address(number)}/24 dev eth0",
+        f"route add default via {address(GATEWAY_NUMBER)}",
+    ])  # fmt: skip
+    if ipv6 and mtu >= IPV6_MTU_MIN:
         batch(host, [
-            "link set lo up",
-            "link set eth0 up",
-            f"addr add {address(number)}/24 dev eth0",
-            f"route add default via {address(GATEWAY_NUMBER)}",
+            f"addr add {address(number, 6)}/64 dev eth0 nodad",
+            f"route add default via {address(GATEWAY_NUMBER, 6)}",
         ])  # fmt: skip
-        if ipv6 and mtu >= IPV6_MTU_MIN:
-            batch(host, [
-                f"addr add {address(number, 6)}/64 dev eth0 nodad",
-                f"route add default via {address(GATEWAY_NUMBER, 6)}",
-            ])  # fmt: skip
 
 
 def make_container(lab: str, name: str) -> str:
