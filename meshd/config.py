@@ -211,6 +211,13 @@ class MetricsSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     listen: str = ""
 
 
+class FeedSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """[feeds]"""
+
+    traefik: bool = False
+    prometheus: bool = False
+
+
 Level = Literal["debug", "info", "warning", "error"]
 Format = Literal["auto", "console", "json"]
 CHOICES = {"log.level": get_args(Level), "log.format": get_args(Format)}
@@ -235,6 +242,7 @@ class Settings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     dns: DnsSettings = DnsSettings()
     docker: DockerSettings = DockerSettings()
     metrics: MetricsSettings = MetricsSettings()
+    feeds: FeedSettings = FeedSettings()
     log: LogSettings = LogSettings()
 
 

@@ -7,6 +7,7 @@ from meshd.dns.feature import FEATURE as DNS
 from meshd.docker.feature import FEATURE as DOCKER
 from meshd.endpoints.feature import FEATURE as ENDPOINTS
 from meshd.feature import Feature
+from meshd.feeds.feature import FEATURE as FEEDS
 from meshd.hosts.feature import FEATURE as HOSTS
 from meshd.monitor.feature import FEATURE as MONITOR
 from meshd.networks.feature import FEATURE as NETWORKS
@@ -27,6 +28,7 @@ FEATURES = (
     BRIDGES,
     SERVICES,
     BACKENDS,
+    FEEDS,
     POLICY,
     POLICY_ENFORCEMENT,
     DIAGNOSE,

@@ -9,7 +9,7 @@ import struct
 from collections.abc import Sequence
 from typing import NamedTuple
 
-A, SOA, PTR, MX, AAAA, OPT = 1, 6, 12, 15, 28, 41
+A, SOA, PTR, MX, AAAA, SRV, OPT = 1, 6, 12, 15, 28, 33, 41
 IN = 1
 NOERROR, SERVFAIL, NXDOMAIN, REFUSED, BADVERS = 0, 2, 3, 5, 16
 

@@ -6,6 +6,7 @@ NAME.NETWORK, without that domain), it answers only A and AAAA queries, and rela
 
 import functools
 import ipaddress
+import re
 import struct
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
@@ -28,6 +29,10 @@ BACKENDS_PREFIX = "all."  # the name all.SERVICE resolves to the backends' addre
 
 _SUFFIX = f".{DOMAIN}"
 _ADDRESS_BYTES = {message.A: 4, message.AAAA: 16}
+# An SRV name is SERVICE or _PORT._PROTOCOL.SERVICE. The name between them, _PROTOCOL.SERVICE, has no records.
+_SRV_NAME = re.compile(r"(?:(?:_(?P<port>[0-9]{1,5})\.)?_(?P<protocol>tcp|udp)\.)?(?P<service>.*)", re.DOTALL)
+_SRV = struct.Struct(">HHH")  # priority, weight, port
+_BACKEND_LABEL = re.compile(r"[0-9a-f]+(-[0-9a-f]+){3,7}")  # what _backend_label returns
 _APEX = message.pack_name(DOMAIN)
 _SOA = _APEX + b"\x0ahostmaster" + _APEX + struct.pack(">5I", 1, 3600, 600, 86400, NEGATIVE_TTL_S)
 
@@ -48,8 +53,11 @@ class ServiceNames(Protocol):
     def addresses(self, network: NetworkId, name: str) -> Sequence[bytes]:
         """Return a service's virtual IP addresses, or nothing if the network has no such service."""
 
-    def backend_addresses(self, network: NetworkId, name: str) -> Sequence[bytes]:
-        """Return the addresses of the backends that get an existing service's new connections."""
+    def backends(self, network: NetworkId, name: str, *, active: bool) -> Sequence[Endpoint]:
+        """Return an existing service's backends: all, or if ``active`` those that get new connections."""
+
+    def ports(self, network: NetworkId, name: str) -> Sequence[tuple[int, int, str]]:
+        """Return each port of an existing service, with the backends' port and the protocol."""
 
     def name_at(self, network: NetworkId, ip: bytes) -> str:
         """Return the name of the service with this address, or ""."""
@@ -76,6 +84,8 @@ class Zone:
             short = name[: -len(_SUFFIX)].removesuffix(_SUFFIX)
             code = NOERROR if self._exists(short, client) else NXDOMAIN
             records = self._addresses(short, kind, client) if kind in _ADDRESS_BYTES else None
+            if kind == message.SRV:
+                records = self._locations(short, client)
             return _answer(code, records or [], _APEX)
         if kind == message.PTR and (pointers := self._pointers(name, client)) is not None:
             return _answer(NOERROR if pointers else NXDOMAIN, pointers)
@@ -118,7 +128,7 @@ class Zone:
         return found
 
     def _lookup(self, name: str, networks: Collection[NetworkId], namespace: str) -> Collection[bytes] | None:
-        """Look up one name: first among the services, then among the endpoints, then as all.SERVICE."""
+        """Look up one name: as a service, then as an endpoint, then as all.SERVICE or BACKEND.SERVICE."""
         services = self.services
         if services and (ips := [ip for network in networks for ip in services.addresses(network, name)]):
             return ips
@@ -127,10 +137,43 @@ class Zone:
             living = [endpoint for endpoint in holders if endpoint.host not in self.failed]
             ready = [endpoint for endpoint in living if readiness.overall(endpoint) is readiness.READY]
             return dict.fromkeys(ip for endpoint in ready or living or holders for ip in endpoint.ips) or None
-        short = name.removeprefix(BACKENDS_PREFIX)
-        if services and short != name and (having := [n for n in networks if services.addresses(n, short)]):
-            return [ip for network in having for ip in services.backend_addresses(network, short)]
-        return None
+        return self._backend_addresses(name, networks)
+
+    def _backend_addresses(self, name: str, networks: Collection[NetworkId]) -> list[bytes] | None:
+        """Return the addresses of all.SERVICE, or of the one backend that an SRV record's target names."""
+        services, (label, _, short) = self.services, name.partition(".")
+        every = name.startswith(BACKENDS_PREFIX)
+        if services is None or not (every or _BACKEND_LABEL.fullmatch(label)):
+            return None
+        having = [network for network in networks if services.addresses(network, short)]
+        backends = [each for network in having for each in services.backends(network, short, active=every)]
+        ips = [ip for each in backends if every or _backend_label(each) == label for ip in each.ips]
+        return ips if ips or (every and having) else None
+
+    def _locations(self, name: str, client: Client) -> list[bytes] | None:
+        """Return an SRV record for each active backend and port, or None if the name does not exist."""
+        services, asked = self.services, _SRV_NAME.fullmatch(name)
+        if services is None or asked is None:
+            return None
+        records, exists = [], False
+        for network in client.networks:
+            suffix = self._suffix(network)
+            short = asked["service"].removesuffix(suffix)
+            if not services.addresses(network, short):
+                continue
+            ports = {
+                target
+                for port, target, protocol in services.ports(network, short)
+                if asked["protocol"] in (None, protocol) and asked["port"] in (None, str(port))
+            }
+            exists |= bool(ports)
+            if asked["protocol"] and not asked["port"]:
+                continue
+            for backend in services.backends(network, short, active=True):
+                with suppress(ValueError):  # skip names that are invalid in DNS
+                    target = message.pack_name(f"{_backend_label(backend)}.{short}{suffix}{_SUFFIX}")
+                    records += [_SRV.pack(0, 1, port) + target for port in sorted(ports)]
+        return [message.pack_record(message.SRV, TTL_S, data) for data in records] if exists else None
 
     def _named(self, name: str, networks: Collection[NetworkId], namespace: str) -> list[EndpointId]:
         for candidate in pods.candidates(name, namespace):
@@ -141,6 +184,8 @@ class Zone:
     def _exists(self, name: str, client: Client) -> bool:
         """Return whether a name has records or subdomains, and so must not get NXDOMAIN (RFC 8020)."""
         if not name or name in self._record_names or self._cluster_addresses(name, client) is not None:
+            return True
+        if name.startswith("_") and self._locations(name, client) is not None:
             return True
         return any(
             self._suffix(network).endswith(f".{name}")
@@ -172,6 +217,11 @@ class Zone:
                 with suppress(ValueError):  # skip endpoint names that are invalid in DNS, such as "a..b"
                     records.append(message.pack_record(message.PTR, TTL_S, message.pack_name(full)))
         return records
+
+
+def _backend_label(endpoint: Endpoint) -> str:
+    """Return the DNS label of a backend, such as 10-1-0-2. Its name would not do: replicas may share it."""
+    return re.sub(r"[.:]", "-", ipaddress.ip_address(endpoint.ips[0]).exploded) if endpoint.ips else ""
 
 
 def _answer(code: int, records: list[bytes], apex: bytes = b"\0") -> Answer:

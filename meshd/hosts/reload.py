@@ -29,6 +29,8 @@ log = structlog.get_logger()
 LIVE = frozenset(
     {
         "docker.sync_networks",
+        "feeds.prometheus",
+        "feeds.traefik",
         "firewall.open_forward",
         "gossip.advertise",
         "gossip.failed_rows_age_h",
@@ -122,7 +124,9 @@ async def reload(cluster: Cluster) -> Reloaded:
     log.info("reloaded", config=str(source), changed=used, restart_needed=later, notes=notes)
     if changed:
         cluster.events.publish("reloaded", changed=[each.key for each in changed])
-    return Reloaded(changed, restart, notes)
+    result = Reloaded(changed, restart, notes)
+    cluster.hooks.on_event(result)
+    return result
 
 
 def _read(source: Path) -> tuple[Settings, Parsed, keys.Keyring | None]:

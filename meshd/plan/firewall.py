@@ -27,8 +27,8 @@ alone does not keep out a LAN host that adds a route. Containers with routed add
 answer pings.
 
 ``closed``: an internal network can reach the host's name server, but no other service on the host. On any
-network, the name server's address offers nothing but DNS, because other firewalls accept all traffic to that
-address (plan/host/openings.py). Neighbour discovery is allowed so that the name server can be found
+network, the name server's address offers only DNS and the feeds, because other firewalls accept all traffic
+to that address (plan/host/openings.py). Neighbour discovery is allowed so that the name server can be found
 over IPv6. It reveals only the bridge's own addresses. TCP replies are accepted because this host's health
 checks need them. Port 0 is accepted because connections to an internal network's service are redirected there
 if the service has no backends, so that the kernel refuses them.
@@ -115,6 +115,7 @@ from meshd.state.networks.encrypted import is_encrypted
 # Labels connections whose replies must leave by the interface that the request came from (chain uplink). A
 # conntrack mark would interfere with operators' routing rules, which use the whole mark.
 UPLINK_LABEL = 126
+FEED_LABEL = 125  # labels connections to the feeds, while they are turned on (feeds/guard.py)
 VNI_BYTES = 3
 LINK_LOCAL = bytes.fromhex("fe80000000000000")
 
@@ -203,6 +204,7 @@ _INET = """\
 		icmpv6 type { nd-neighbor-solicit, nd-neighbor-advert } accept
 		ip daddr NAME_SERVER4 meta l4proto tcp ct direction reply accept
 		ip6 daddr NAME_SERVER6 meta l4proto tcp ct direction reply accept
+		tcp dport FEED_PORT ct label FEED_LABEL accept
 		drop
 	}
 
@@ -433,6 +435,8 @@ def render(*, gossip_port: int, vxlan_port: int) -> str:
         "VXLAN_PORT": str(vxlan_port),
         "BRIDGES": names.BRIDGE,
         "UPLINK_LABEL": str(UPLINK_LABEL),
+        "FEED_PORT": str(names.FEED_PORT),
+        "FEED_LABEL": str(FEED_LABEL),
         "TUNNEL": names.TUNNEL,
         "NAME_SERVER4": names.NAME_SERVERS[0],
         "NAME_SERVER6": names.NAME_SERVERS[1],

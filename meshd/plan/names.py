@@ -26,6 +26,9 @@ An unprivileged process cannot listen on port 53. While the daemon is down, the 
 instead.
 """
 
+FEED_PORT = 7954
+"""The TCP port of the feeds for Traefik and Prometheus, at the name server's addresses."""
+
 DOCKER_RESOLVER = "127.0.0.11"
 """The address of Docker's embedded DNS server in each container."""
 

@@ -64,7 +64,7 @@ class Hooks:
     The function runs once all lookup tables reflect the change. It is not called at start-up.
     """
     on_event: Mapping[type, Callable[[Any], None]] = field(default_factory=dict)
-    """Maps an event class to its handler (node/events.py, swim/events.py, runtime/reports.py)."""
+    """Maps an event class to its handler (node/events.py, swim/events.py, runtime/reports.py, Reloaded)."""
     on_message: Mapping[type, Callable[[HostId, Any], None]] = field(default_factory=dict)
     """Maps a message class (messages.py) to the handler for such messages from peers."""
     tasks: Sequence[Callable[[], Awaitable[None]]] = ()

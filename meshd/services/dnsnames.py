@@ -2,7 +2,8 @@
 
 from collections.abc import Sequence
 
-from meshd.model import NetworkId
+from meshd.model import Endpoint, NetworkId
+from meshd.services import spec
 from meshd.services.table import ServiceId, ServiceTable, service_id
 
 
@@ -22,10 +23,14 @@ class DnsNames:
         service = self._table.named(network, name) if name.isascii() else None
         return () if service is None else service.ips
 
-    def backend_addresses(self, network: NetworkId, name: str) -> Sequence[bytes]:
-        """Return the addresses of the backends that get an existing service's new connections."""
+    def backends(self, network: NetworkId, name: str, *, active: bool) -> Sequence[Endpoint]:
+        """Return an existing service's backends: all, or if ``active`` those that get new connections."""
         backends = self._table.backends(service_id(network, name))
-        return [ip for backend in backends if backend.active for ip in backend.endpoint.ips]
+        return [backend.endpoint for backend in backends if backend.active or not active]
+
+    def ports(self, network: NetworkId, name: str) -> Sequence[tuple[int, int, str]]:
+        """Return each port of an existing service, with the backends' port and the protocol."""
+        return spec.port_maps(self._table[service_id(network, name)].ports)
 
     def name_at(self, network: NetworkId, ip: bytes) -> str:
         """Return the name of the service with this address, or ""."""

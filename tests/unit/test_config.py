@@ -19,7 +19,7 @@ BAD = [
     ),
     (
         "[hots]",
-        "f: hots: unknown key (allowed here: host, gossip, vxlan, wireguard, pools, firewall, dns, docker, metrics, log)",
+        "f: hots: unknown key (allowed here: host, gossip, vxlan, wireguard, pools, firewall, dns, docker, metrics, feeds, log)",
     ),
     ('[gossip]\nport = "7947"', "f: gossip.port: expected `int`, got `str`"),
     ("[gossip]\nport = 70000", "f: gossip.port: expected `int` <= 65535"),

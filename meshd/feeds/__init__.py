@@ -1,0 +1,1 @@
+"""Read-only feeds from which Traefik and Prometheus learn about services and endpoints."""

@@ -1,0 +1,65 @@
+"""Describes endpoints as targets for Prometheus's HTTP service discovery (http_sd). No I/O.
+
+All labels start with ``__meta_``. Prometheus drops those after relabelling, so an endpoint's own labels
+cannot set a target's address, path or job unless the operator's configuration says so.
+"""
+
+import re
+from collections.abc import Iterable
+from typing import NamedTuple, TypedDict
+
+from meshd.model import Endpoint, EndpointId, text_id, text_ip
+from meshd.services.spec import PORT_HIGHEST
+from meshd.state import labels, readiness
+
+PORT_LABEL = "metrics.port"  # the endpoint label that gives a target its port
+PREFIX = "__meta_meshd_"
+
+_NOT_IN_NAMES = re.compile(r"[^A-Za-z0-9_]")
+_PORT = re.compile(r"[1-9][0-9]{0,4}")
+
+
+class TargetGroup(TypedDict):
+    """One element of the list that http_sd reads."""
+
+    targets: list[str]
+    labels: dict[str, str]
+
+
+class Context(NamedTuple):
+    """The names of an endpoint's network, host and services."""
+
+    network: str
+    host: str
+    services: Iterable[str]
+
+
+def target_group(id_: EndpointId, endpoint: Endpoint, context: Context) -> TargetGroup:
+    """Describe one endpoint. Its target is its first address, with the port of the label metrics.port."""
+    own = labels.to_mapping(endpoint.labels)
+    port = own.get(PORT_LABEL, "")
+    suffix = f":{port}" if _PORT.fullmatch(port) and int(port) <= PORT_HIGHEST else ""
+    ips = [*map(text_ip, endpoint.ips)]
+    meta = {
+        "endpoint": endpoint.name,
+        "endpoint_id": text_id(id_),
+        "network": context.network,
+        "host": context.host,
+        "ipv4": next((ip for ip in ips if ":" not in ip), ""),
+        "ipv6": next((ip for ip in ips if ":" in ip), ""),
+        "aliases": _listed(endpoint.aliases),
+        "services": _listed(context.services),
+        "readiness": readiness.overall(endpoint).state,
+    }
+    for key, value in own.items():
+        meta.setdefault(f"label_{_NOT_IN_NAMES.sub('_', key)}", value)
+    return {
+        "targets": [(f"[{ip}]" if ":" in ip else ip) + suffix for ip in ips[:1]],
+        "labels": {PREFIX + key: value for key, value in meta.items() if value},
+    }
+
+
+def _listed(names: Iterable[str]) -> str:
+    """Join names as ",a,b,", so that the pattern ".*,a,.*" finds a name in any position."""
+    text = ",".join(sorted(names))
+    return f",{text}," if text else ""
