@@ -81,6 +81,23 @@ class FakeTransit:
         self.limited = set()
 
 
+class FakeBarrier:
+    def __init__(self):
+        self.inherited, self.refused = set(), {}
+
+    def lift(self, changes, links):
+        pass
+
+    def extend(self, links, changed, *, has_rules):
+        pass
+
+    def repair(self, links, *, has_rules, deletions):
+        return []
+
+    def findings(self, links):
+        return [], []
+
+
 class FakeKernel:
     """``state`` is the namespace; ``log`` what was applied, call by call; ``refuse`` maps ops to errors."""
 
@@ -94,6 +111,7 @@ class FakeKernel:
         self.devices = {}
         self._by_mac = ()
         self.openings, self.transit = FakeOpenings(), FakeTransit()
+        self.barrier = FakeBarrier()
 
     def tables_of(self, ruleset):
         return self.tables.setdefault(ruleset.name, FakeTables())

@@ -19,6 +19,7 @@ from meshd.kernel.devices.lan import Lan
 from meshd.kernel.devices.links import Links, PeerSpec
 from meshd.kernel.devices.vxlans import ForeignVxlan
 from meshd.kernel.firewall import nfttool
+from meshd.kernel.firewall.barrier import Barrier
 from meshd.kernel.firewall.conntrack import Conntrack
 from meshd.kernel.firewall.nameserver import NameServerAccess
 from meshd.kernel.firewall.nft import Firewall, ForeignPort
@@ -68,6 +69,7 @@ class Namespace:
         # meshd's rules in other programs' firewalls
         self.openings = Openings(self._echoes, self._firewall.socket.generation, self._table)
         self.transit = Transit(self._netlink, self._firewall)  # IP forwarding
+        self.barrier = Barrier(self._netlink)  # the tc filters behind network policy
         self.names = NameServerAccess(self.openings, self._netlink)
         self.packets = PacketWatch(self._firewall, self._echoes, self._table)
         self._wireguard: Wireguard | None = None

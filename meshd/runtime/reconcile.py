@@ -25,16 +25,17 @@ from meshd.kernel.namespace import Namespace
 from meshd.kernel.netlink.watch import KernelEvent, Overrun
 from meshd.model import Attachment, Endpoint, EndpointId, NetworkId
 from meshd.plan import names
+from meshd.plan.barrier import Slot
 from meshd.plan.changes.kernelcache import KernelCache
 from meshd.plan.changes.kinds import Named
-from meshd.plan.changes.ops import Op, singly
+from meshd.plan.changes.ops import DelLink, Op, PutLink, singly
 from meshd.plan.changes.rowevents import EntryEvent, RowKey
 from meshd.plan.desired import BRIDGED_DRIVERS, desired_parts
-from meshd.plan.elements import Element, Usage
+from meshd.plan.elements import Element, Elements, Usage
 from meshd.plan.firewall import render
 from meshd.plan.host import openings
 from meshd.plan.objects import Finding, NeighKey
-from meshd.plan.rulesets import Ruleset
+from meshd.plan.rulesets import Changes, Ruleset
 from meshd.plan.tunnel import Tunnel
 from meshd.plan.view import View
 from meshd.runtime import reports, wakeups
@@ -112,6 +113,7 @@ class Reconciler:
         self._worker = Worker("meshd-kernel")
         self._cache = KernelCache()  # accessed only by the worker thread
         self._rulesets = Rulesets()
+        self._barrier = namespace.barrier  # accessed only by the worker thread
         self._passage = Passage(namespace.openings, namespace.transit)
         # When the next check of other firewalls and of IP forwarding is due, and the earliest time for it.
         self._tend_at, self._tend_rested = math.inf, -math.inf
@@ -154,6 +156,10 @@ class Reconciler:
         Raises KernelError.
         """
         return await self.in_kernel_thread(self._rulesets.tables(ruleset).counters, name)
+
+    async def held(self, ruleset: Ruleset) -> Elements:
+        """Return the nftables set elements that a ruleset's tables have in the kernel. Raises KernelError."""
+        return await self.in_kernel_thread(self._rulesets.tables(ruleset).held)
 
     async def unlearn(self, ruleset: Ruleset, learned: Iterable[Element]) -> None:
         """Delete elements that packets have added to a ruleset's dynamic nftables sets."""
@@ -262,12 +268,18 @@ class Reconciler:
             found = await self.in_kernel_thread(self._inspect, view, self._tunnel(), others_rows)
             await self.in_kernel_thread(self._rulesets.add_findings, self._rulesets.active(), found)
             await self.in_kernel_thread(self._passage.add_findings, found)
+            await self.in_kernel_thread(self._add_barrier_findings, found)
             if marked == self._marked:
                 return found
             if before is not None:
                 seen = {kind: {*some} for kind, some in before.items()}
                 return {kind: [one for one in found[kind] if one in seen[kind]] for kind in found}
             before = found
+
+    def _add_barrier_findings(self, found: dict[str, list[Finding]]) -> None:
+        missing, stale = self._barrier.findings(self._cache.have.links)
+        found["missing"] += missing
+        found["stale"] += stale
 
     @asynccontextmanager
     async def coming(
@@ -351,6 +363,10 @@ class Reconciler:
     def blocked(self) -> Mapping[Named, KernelError]:
         """Return the accept rules that could not be added to other firewalls' forward chains, and why."""
         return self._passage.blocked
+
+    def refused_filters(self) -> Mapping[Slot, KernelError]:
+        """Return the tc filters of the policy barrier that the kernel has rejected, and why."""
+        return self._refused_filters
 
     def counts(self) -> dict[str, int]:
         """Count the kernel objects known to be ``missing`` or ``stale`` (unwanted), without a new dump."""
@@ -459,12 +475,14 @@ class Reconciler:
         tunnel_wanted, elements = self._tunnel(), self._rulesets.take_changes()
 
         def work() -> None:
-            self._rulesets.write(elements)
+            self._write_rulesets(elements)
             networks = dirty
             if everything:
                 networks = dirty | view.networks.keys() | view.bridges.keys() | self._cache.networks()
             ops = self._cache.change(view, networks, endpoints, deletions=deletions)
             self._within_tunnel(ops, tunnel_wanted, deletions=deletions, peers=peers)
+            devices = (op.key for op in ops if isinstance(op, (PutLink, DelLink)))
+            self._barrier.extend(self._cache.have.links, devices, has_rules=self._rulesets.marks_packets())
             self._let_pass(view, networks | endpoints.keys())
             self._publish()
 
@@ -474,6 +492,12 @@ class Reconciler:
         self._progress.set()
         self._progress = trio.Event()
         self._report_passage()
+
+    def _write_rulesets(self, elements: Sequence[tuple[Ruleset, Changes]]) -> None:
+        """Write the features' set elements, after lifting the policy barrier where an isolation ends."""
+        for _, changes in elements:
+            self._barrier.lift(changes, self._cache.have.links)
+        self._rulesets.write(elements)
 
     async def _put_back(self) -> None:
         """Repair the FDB and neighbour entries that netlink events reported as changed.
@@ -533,7 +557,7 @@ class Reconciler:
         elements, rulesets = self._rulesets.take_changes(), self._rulesets.active()
 
         def work() -> list[Op]:
-            self._rulesets.write(elements)  # write firewall rules first, since they may protect containers
+            self._write_rulesets(elements)  # write firewall rules first, since they may protect containers
             mended.extend(self._rulesets.repair(rulesets, deletions=deletions))
             rules = render(gossip_port=view.gossip_port, vxlan_port=view.vxlan_port)
             dump = self._namespace.dump(view.cluster, rules)
@@ -545,6 +569,8 @@ class Reconciler:
             )
             unrecorded = self._cache.unrecorded()
             mended.extend(self._within_tunnel(ops, tunnel_wanted, deletions=deletions, look=True))
+            links, has_rules = self._cache.have.links, self._rulesets.marks_packets()
+            mended.extend(self._barrier.repair(links, has_rules=has_rules, deletions=deletions))
             deleted.extend(name for name in unrecorded if name not in self._cache.have.links)
             self._let_pass(view, view.networks.keys())
             self._cache.fights.note_rules(self._passage.repair(), now)
@@ -583,7 +609,7 @@ class Reconciler:
         later.
         """
         refused = self._failed or self._rulesets.failed() or self._passage.failed or self._passage.blocked
-        if not refused and self.tunnels.trouble is None:
+        if not refused and not self._refused_filters and self.tunnels.trouble is None:
             self._refused_wait = REFUSED_AGAIN_S
         elif self._compare_at == math.inf:
             self._ask_compare(trio.current_time() + self._refused_wait)
@@ -652,7 +678,9 @@ class Reconciler:
         self._orphans = dict(self._cache.orphans)
         self._counts = self._cache.counts()
         self._counts["missing"] += self._rulesets.failed() + len(self._passage.blocked)
-        self._withheld = self._cache.withheld or self._rulesets.inherit()
+        self._refused_filters = dict(self._barrier.refused)
+        self._counts["missing"] += len(self._refused_filters)
+        self._withheld = self._cache.withheld or self._rulesets.inherit() or bool(self._barrier.inherited)
         self._fights: Set[Named] = frozenset(self._cache.fights.going)
 
 

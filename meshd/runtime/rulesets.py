@@ -6,6 +6,7 @@ from contextlib import ExitStack
 from meshd.errors import KernelError
 from meshd.kernel.firewall.rulesets import RulesetTables
 from meshd.model import Attachment, Endpoint, EndpointId
+from meshd.plan import barrier
 from meshd.plan.changes.kinds import Named
 from meshd.plan.objects import Finding
 from meshd.plan.rulesets import Changes, Ruleset
@@ -42,6 +43,10 @@ class Rulesets:
     def failed(self) -> int:
         """Return how many rulesets could not be written."""
         return sum(ruleset.error is not None for ruleset in self._tables)
+
+    def marks_packets(self) -> bool:
+        """Return whether the rules on which the policy barrier depends were written without an error."""
+        return all(each.error is None for each in self._tables if barrier.SETS.keys() <= each.sets.keys())
 
     def inherit(self) -> bool:
         """Return whether nftables sets hold elements from before the daemon's restart that await review.

@@ -44,6 +44,11 @@ class Attached:
         return str(self.host.get("networks", self.endpoint["network"])["id"][:8])
 
     @property
+    def port(self) -> str:
+        """The name of its bridge port."""
+        return f"mh{self.endpoint['id'][:8]}"
+
+    @property
     def path(self) -> str:
         return f"/run/netns/{self.ns}"
 

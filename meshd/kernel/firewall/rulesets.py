@@ -98,6 +98,11 @@ class RulesetTables:
         stale = sorted(have.keys() - self._wanted.keys())
         return missing, [Finding(*self._name(element, have[element]), WHY_STALE) for element in stale]
 
+    def held(self) -> Elements:
+        """Read the elements that fit the declared sets, whichever version wrote them. Raises KernelError."""
+        found = self._firewall.held().items()
+        return {each: data for each, data in found if elements.fits(self._sets[each.set], each.key, data)}
+
     def counters(self, name: str) -> dict[Element, elements.Usage]:
         """Return the elements of the dynamic nftables set ``name``, with their counters.
 

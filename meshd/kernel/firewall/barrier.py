@@ -1,0 +1,131 @@
+"""Keeps the policy barrier's tc filters in the kernel. plan/barrier.py says what they do."""
+
+from collections.abc import Iterable, Mapping
+
+from meshd.errors import KernelError
+from meshd.kernel.firewall import tcfilters
+from meshd.kernel.netlink.netlink import Netlink
+from meshd.plan import barrier, names
+from meshd.plan.barrier import Barred, Slot
+from meshd.plan.changes.findings import WHY_ABSENT, WHY_STALE
+from meshd.plan.changes.kinds import Named
+from meshd.plan.objects import Finding, Link
+from meshd.plan.rulesets import Changes
+
+
+class Barrier:
+    """Writes and repairs the filters. Methods block; use one thread at a time.
+
+    A filter drops everything that the nftables rules have not marked. So call ``lift`` before a write to the
+    rules' sets, and ``extend`` after it. ``links`` are always meshd's devices, as the kernel has them.
+    """
+
+    def __init__(self, link: Netlink) -> None:
+        self._netlink = link
+        self._barred: set[Barred] = set()
+        self._coming: set[Barred] = set()  # the endpoints whose rules are not in the kernel yet
+        self._have: dict[Slot, bytes] = {}
+        self._was_read = False
+        self.inherited: set[Barred] = set()
+        """The endpoints that the daemon's previous run protected, and that have no record so far."""
+        self.refused: dict[Slot, KernelError] = {}
+        """The filters that could not be written or deleted."""
+
+    def lift(self, changes: Changes, links: Mapping[str, Link]) -> None:
+        """Note changes of the policy's sets, and remove the filters of endpoints whose isolation ends."""
+        lifted = False
+        for element, data in changes.items():
+            if element.set in barrier.SETS:
+                barred = barrier.barred_by(element)
+                if data is None:
+                    lifted |= barred in self._barred or barred in self.inherited
+                    for each in (self._barred, self._coming, self.inherited):
+                        each.discard(barred)
+                else:
+                    self._coming.add(barred)
+        if lifted:
+            self._converge(links)
+
+    def extend(self, links: Mapping[str, Link], changed: Iterable[str], *, has_rules: bool) -> None:
+        """Add the filters for newly isolated endpoints, and for the devices that were ``changed``.
+
+        ``has_rules`` says whether the last write to the policy's nftables table succeeded.
+        """
+        added = has_rules and self._adopt_coming()
+        if (devices := {*changed}) and self._have:
+            self._have = {slot: each for slot, each in self._have.items() if slot.device not in devices}
+        if added or (devices and (self._barred or self.inherited)):
+            self._converge(links)
+
+    def repair(self, links: Mapping[str, Link], *, has_rules: bool, deletions: bool) -> list[Named]:
+        """Undo other programs' changes, and return the repaired filters. Raises KernelError.
+
+        If ``deletions`` is true, also delete the unwanted filters that the daemon's previous run left.
+        """
+        if has_rules:
+            self._adopt_coming()
+        if self._was_read and not (self._barred or self.inherited or self._have):
+            return []
+        before, self._have = self._have, self._read(links)
+        if not self._was_read:
+            self.inherited, self._was_read = barrier.barred_in(self._have, links) - self._barred, True
+        if deletions:
+            self.inherited = set()
+        damaged = [slot for slot, program in before.items() if self._have.get(slot) != program]
+        self._converge(links)
+        return [_named(slot) for slot in damaged if slot in self._have]
+
+    def findings(self, links: Mapping[str, Link]) -> tuple[list[Finding], list[Finding]]:
+        """Return the missing and the unwanted filters, for ``meshctl diff``. Raises KernelError."""
+        barred = self._barred | self._coming
+        have, wanted = self._read(links), barrier.wanted(barred, links)
+
+        def finding(slot: Slot, why: str) -> Finding:
+            return Finding(
+                *_named(slot), why + (f"; {self.refused[slot].what}" if slot in self.refused else "")
+            )
+
+        missing = [
+            finding(slot, "differs" if slot in have else WHY_ABSENT)
+            for slot in sorted(wanted)
+            if have.get(slot) != wanted[slot]
+        ]
+        return missing, [finding(slot, WHY_STALE) for slot in sorted(have.keys() - wanted.keys())]
+
+    def _adopt_coming(self) -> bool:
+        coming, self._coming = self._coming, set()
+        self._barred |= coming
+        self.inherited -= coming
+        return bool(coming)
+
+    def _indices(self, devices: Iterable[str]) -> dict[str, int]:
+        found = ((name, self._netlink.index_of(name)) for name in {*devices})
+        return {name: index for name, index in found if index is not None}
+
+    def _read(self, links: Mapping[str, Link]) -> dict[Slot, bytes]:
+        # A device that another program has renamed is left alone, and so keeps its filters.
+        return tcfilters.read(self._netlink, self._indices(filter(names.is_ours, links)))
+
+    def _converge(self, links: Mapping[str, Link]) -> None:
+        wanted = barrier.wanted(self._barred | self.inherited, links)
+        puts = {slot: program for slot, program in wanted.items() if self._have.get(slot) != program}
+        stale = [slot for slot in self._have if slot not in wanted]
+        try:
+            index = self._indices(slot.device for slot in (*puts, *stale))
+            puts = {slot: program for slot, program in puts.items() if slot.device in index}
+            refused = tcfilters.put(self._netlink, puts, index)
+            refused |= tcfilters.delete(
+                self._netlink, [slot for slot in stale if slot.device in index], index
+            )
+        except KernelError as error:
+            refused = dict.fromkeys((*puts, *stale), error)
+        self._have |= {slot: program for slot, program in puts.items() if slot not in refused}
+        for slot in stale:
+            if slot not in refused:
+                del self._have[slot]
+        self.refused = refused
+
+
+def _named(slot: Slot) -> Named:
+    where = f"dev {slot.device} {slot.hook} pref {tcfilters.PREFERENCE} handle {slot.handle}"
+    return "tc", f"filter {where} (policy barrier)"

@@ -1,0 +1,90 @@
+"""Reads and writes meshd's tc filters, which are classic BPF programs on a clsact qdisc (tc-bpf(8)).
+
+Layout: linux/rtnetlink.h (tcmsg), linux/pkt_cls.h.
+"""
+
+import errno
+import socket
+import struct
+from collections.abc import Mapping
+
+from meshd.errors import KernelError
+from meshd.kernel.netlink import frames
+from meshd.kernel.netlink.netlink import Netlink
+from meshd.plan.barrier import INSTRUCTION, Hook, Slot
+
+PREFERENCE = 53
+"""The tc preference of meshd's filters. It is low, because an earlier filter could accept a packet first."""
+
+RTM_NEWQDISC, RTM_GETQDISC, RTM_NEWTFILTER, RTM_DELTFILTER, RTM_GETTFILTER = 36, 38, 44, 45, 46
+TCA_KIND, TCA_OPTIONS = 1, 2
+TCA_BPF_OPS_LEN, TCA_BPF_OPS, TCA_BPF_FLAGS, TCA_BPF_FLAGS_GEN = 4, 5, 8, 9
+ACT_DIRECT, SKIP_HW, ETH_P_ALL = 1, 1, 3
+CLSACT_HANDLE, TC_H_CLSACT = 0xFFFF0000, 0xFFFFFFF1
+
+_TCMSG = struct.Struct("=BxxxiIII")  # family, ifindex, handle, parent, info
+_PARENTS: dict[Hook, int] = {"ingress": 0xFFFFFFF2, "egress": 0xFFFFFFF3}
+_INFO = PREFERENCE << 16 | socket.htons(ETH_P_ALL)
+_GONE = (errno.ENOENT, errno.ENODEV)
+
+
+def read(link: Netlink, devices: Mapping[str, int]) -> dict[Slot, bytes]:
+    """Return the programs of meshd's filters on ``devices``, which maps names to ifindexes.
+
+    Raises KernelError.
+    """
+    qdiscs = link.dump(frames.request(RTM_GETQDISC, frames.DUMP, _TCMSG.pack(0, 0, 0, 0, 0)))
+    with_clsact = {
+        head[1]
+        for head, found in frames.parse(qdiscs, RTM_NEWQDISC, _TCMSG)
+        if frames.text(found.get(TCA_KIND)) == "clsact"
+    }
+    filters = {}
+    for name, index in devices.items():
+        for hook, parent in _PARENTS.items() if index in with_clsact else ():
+            asked = frames.request(RTM_GETTFILTER, frames.DUMP, _TCMSG.pack(0, index, 0, parent, _INFO))
+            for head, found in frames.parse(link.dump(asked), RTM_NEWTFILTER, _TCMSG):
+                program = frames.within(found, TCA_OPTIONS).get(TCA_BPF_OPS)
+                if program and frames.text(found.get(TCA_KIND)) == "bpf":
+                    filters[Slot(name, hook, head[2])] = program
+    return filters
+
+
+def put(link: Netlink, filters: Mapping[Slot, bytes], index: Mapping[str, int]) -> dict[Slot, KernelError]:
+    """Add or atomically replace filters, and return the kernel's refusals. Raises KernelError."""
+    devices = [*{slot.device for slot in filters}]
+    # Wait for these answers: on a device with an ``ingress`` qdisc, an egress filter would land at ingress.
+    errors = dict(zip(devices, link.transact([_clsact(index[name]) for name in devices]), strict=True))
+    outcome = {slot: errors[slot.device] for slot in filters}
+    ready = [slot for slot, error in outcome.items() if error is None]
+    answers = link.transact([_filter(slot, index[slot.device], filters[slot]) for slot in ready])
+    outcome.update(zip(ready, answers, strict=True))
+    return {slot: error for slot, error in outcome.items() if error is not None}
+
+
+def delete(link: Netlink, slots: list[Slot], index: Mapping[str, int]) -> dict[Slot, KernelError]:
+    """Delete filters, and return the kernel's refusals. Raises KernelError.
+
+    The qdisc stays, because other programs may use it too, and it costs nothing without filters.
+    """
+    asked = [frames.request(RTM_DELTFILTER, frames.ACK, _head(slot, index[slot.device])) for slot in slots]
+    answers = zip(slots, link.transact(asked), strict=True)
+    return {slot: error for slot, error in answers if error is not None and error.errno not in _GONE}
+
+
+def _clsact(index: int) -> bytes:
+    """Pack a request that adds a clsact qdisc. It succeeds if the device already has one."""
+    body = _TCMSG.pack(0, index, CLSACT_HANDLE, TC_H_CLSACT, 0) + frames.string(TCA_KIND, "clsact")
+    return frames.request(RTM_NEWQDISC, frames.ACK | frames.CREATE, body)
+
+
+def _head(slot: Slot, index: int) -> bytes:
+    return _TCMSG.pack(0, index, slot.handle, _PARENTS[slot.hook], _INFO) + frames.string(TCA_KIND, "bpf")
+
+
+def _filter(slot: Slot, index: int, program: bytes) -> bytes:
+    options = frames.attribute(TCA_BPF_OPS_LEN, struct.pack("=H", len(program) // INSTRUCTION.size))
+    options += frames.attribute(TCA_BPF_OPS, program)
+    options += frames.u32(TCA_BPF_FLAGS, ACT_DIRECT) + frames.u32(TCA_BPF_FLAGS_GEN, SKIP_HW)
+    body = _head(slot, index) + frames.nested(TCA_OPTIONS, options)
+    return frames.request(RTM_NEWTFILTER, frames.ACK | frames.CREATE | frames.REPLACE, body)
