@@ -230,6 +230,8 @@ def report_state(cluster: Cluster, host: Host) -> None:
     # ruled out.
     if not journal.had_copy or journal.lost:
         cluster.node.freshness.doubt(now)
+    if not journal.found and not cluster.node.established:
+        cluster.node.freshness.start_empty(now)
     if journal.lost:
         cluster.node.distrust(f"part of this host's state was lost: {journal.lost}", now)
     if journal.restored:

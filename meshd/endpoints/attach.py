@@ -18,7 +18,7 @@ import trio
 
 from meshd.addresses import per_family, space
 from meshd.addresses.obtain import Recipient
-from meshd.endpoints import hostaccess, inherited, lan, publish
+from meshd.endpoints import firstsync, hostaccess, inherited, lan, publish
 from meshd.endpoints.detach import release
 from meshd.endpoints.kernel_errors import delete_link, device_of, explained, refusals
 from meshd.endpoints.limits import check_ports
@@ -64,6 +64,7 @@ async def attach(cluster: Cluster, wanted: CheckedRequest) -> Attached:
                 return await renew_device(cluster, found) if there in cluster.reconciler.orphans() else found
         facts = networks.facts(network)
         networks.check_takes_endpoints(cluster, facts)
+        await firstsync.wait(cluster, network)
         await encryption.check(cluster, facts)
         check_ports(cluster, network.id, facts.name, facts.driver)
         if wanted.allow and facts.driver not in allowed.DRIVERS:

@@ -789,6 +789,9 @@ class Node:
     def _agreed(self, peer: HostId, now: float) -> None:
         """Note that this host has all of a peer's records."""
         self.freshness.compared(peer, now)
+        # This peer may be new too, and lack the records that a sync with another one is still fetching.
+        if self._syncing.keys() <= {peer}:
+            self.freshness.completed(now)
         self._equal.add(peer)
         self.agreed_at, self._differing, self._joined = now, 0, True
 

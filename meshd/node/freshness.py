@@ -3,6 +3,9 @@
 To the daemon, a restored disk looks like a reboot, and a reverted VM snapshot looks like a jump of the clock.
 After a reboot or a jump, a host therefore grants no addresses until it has compared its state with hosts that
 it knew before. Hosts that it meets later do not count, because they may have learnt everything from it.
+
+A host that starts without records is *incomplete* until its first sync has ended. It notes that on disk by
+listing itself among the hosts to compare with, which earlier versions ignore.
 """
 
 from collections.abc import Callable
@@ -39,14 +42,32 @@ class Freshness:
         """Stop granting addresses until this host has compared its state with the members that it knows."""
         self._compared.clear()
         if not self._former() and (others := self._others()):
-            self._write(tuple(member.id for member in others), now)
+            self._write((*(member.id for member in others), *self._own_entry()), now)
+
+    @property
+    def incomplete(self) -> bool:
+        """Whether this host has never had all of its cluster's records."""
+        return bool(self._own_entry())
+
+    def start_empty(self, now: float) -> None:
+        """Note that this host has started without records."""
+        if not self.incomplete:
+            self._write((*self._listed(), self._me), now)
+
+    def completed(self, now: float) -> None:
+        """Note that this host has had all of its cluster's records."""
+        if self.incomplete:
+            self._write(tuple(each for each in self._listed() if each != self._me), now)
+
+    def _own_entry(self) -> tuple[HostId, ...]:
+        return (self._me,) if self._me in self._listed() else ()
 
     def compared(self, peer: HostId, now: float) -> None:
         """Note that this host has all of a peer's records. After enough such peers, it may grant again."""
-        if self._listed():
+        if self._listed() != self._own_entry():
             self._compared.add(peer)
             if not self._pending():
-                self._write((), now)
+                self._write(self._own_entry(), now)
 
     def waiting_for(self, now: float) -> list[Member]:
         """Return the peers to compare state with before granting addresses, and start syncing with some."""
