@@ -6,6 +6,7 @@ neither the namespace nor prevResult. If the stored owner was lost, DEL and CHEC
 interface in the container's namespace (adopted.py).
 """
 
+import contextlib
 import ipaddress
 from collections.abc import Sequence
 from pathlib import Path
@@ -18,6 +19,7 @@ import trio
 from meshd.cni import adopted, ports, records, routes
 from meshd.cni import config as parse
 from meshd.cni.config import NETAVARK, AddRequest, CniRefusal, Code, Config
+from meshd.cni.keptlabels import KeptLabels
 from meshd.cni.records import CniCall
 from meshd.cni.result import Configured, Interface, previous, result, says
 from meshd.endpoints import inherited, publish
@@ -27,7 +29,7 @@ from meshd.endpoints.kernel_errors import refusals
 from meshd.endpoints.reclaim import reclaim_and_retry
 from meshd.endpoints.request import NETNS_PATH_MAX, Attached, Netns, check
 from meshd.endpoints.views import EndpointView
-from meshd.errors import BadRequest, Conflict, KernelError, MeshdError, NotFound, Unavailable
+from meshd.errors import BadRequest, Conflict, KernelError, MeshdError, NotFound, StateError, Unavailable
 from meshd.http.exchange import Request, Response, audit
 from meshd.kernel.devices import inside
 from meshd.model import Attachment, EndpointId, Network, text_id, text_ip, text_mac
@@ -35,7 +37,7 @@ from meshd.networks import networks
 from meshd.plan.source_routing import Way
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.tables import Tables
-from meshd.state import pods
+from meshd.state import labels, pods
 from meshd.state.networks.kubernetes import is_kubernetes
 from meshd.state.networks.lan import LAN_DRIVERS, shares_parents_mac
 
@@ -214,6 +216,8 @@ async def _add(cluster: Cluster, call: CniCall, config: Config) -> bytes:
     netns = Netns(call.cookie, path=_netns_path(call), pid=call.pid)
     asked = parse.wish(config, parse.arguments(call.environment), owner.ifname, netns, owner.container)
     previous(config)
+    if asked.netavark is not None:
+        asked = await _with_kept_labels(cluster, owner, asked)
     seen = inside.seen(call.link, call.addresses, call.routes)
     await inherited.refresh(cluster, [*cluster.attachments.owned(str(owner))])
     there = find(cluster, owner)
@@ -265,6 +269,25 @@ async def _add(cluster: Cluster, call: CniCall, config: Config) -> bytes:
             with trio.CancelScope(shield=True):
                 await detach(cluster, found.id)
         raise
+
+
+def _kept_labels(cluster: Cluster, owner: Owner) -> KeptLabels:
+    return KeptLabels(cluster.settings.host.state_dir, owner.container, owner.network)
+
+
+async def _with_kept_labels(cluster: Cluster, owner: Owner, asked: AddRequest) -> AddRequest:
+    """Save a podman container's labels, or restore those that podman has dropped. Raises CniRefusal."""
+    kept = _kept_labels(cluster, owner)
+    try:
+        if asked.request.labels:
+            await trio.to_thread.run_sync(kept.save, asked.request.labels)
+            return asked
+        found = await trio.to_thread.run_sync(kept.recall)
+    except StateError as error:
+        why = error.what.removesuffix("; nothing was started")
+        what = f"cannot keep the container's labels, on which its isolation may depend: {why}"
+        raise CniRefusal(Code.AGAIN, what, "repair the disk, or recreate the container") from None
+    return msgspec.structs.replace(asked, request=msgspec.structs.replace(asked.request, labels=found))
 
 
 def _check_network(network: Network, asked: AddRequest) -> None:
@@ -364,6 +387,12 @@ def _plumbing(
 # --- DEL, GC --------------------------------------------------------------------------------------------
 async def _delete(cluster: Cluster, call: CniCall, config: Config) -> bytes:
     id_ = await _find_or_claim(cluster, call, config)
+    if NETAVARK in config.raw and id_ and (endpoint := cluster.endpoints.get(id_)) and endpoint.labels:
+        # An earlier version may have attached the container, or the file may have been displaced since.
+        kept = _kept_labels(cluster, owner_of(call, config))
+        with contextlib.suppress(StateError):
+            await trio.to_thread.run_sync(kept.refresh, labels.to_mapping(endpoint.labels))
+        id_ = find(cluster, owner_of(call, config))
     if id_ is not None:
         # podman's published ports belong to the container, so move them to another of its endpoints.
         if NETAVARK in config.raw:

@@ -156,3 +156,26 @@ def test_an_option_that_the_network_does_not_meet_is_refused(on, flag, error):
     status, output = on.attempt(f"podman network create -d meshd -o network=blue {flag} other")
     assert status
     assert error in output
+
+
+@pytest.mark.parametrize(("network", "options"), [("plain", ""), ("secret", "-o encrypted=true")])
+def test_policy_holds_also_after_a_reconnect_and_a_restart(lab, hosts, on, network, options):
+    there = hosts[1]
+    on(f"podman network create -d meshd {options} {network}")
+    lab.hosts[1].wait_network(network)
+    there(f"podman network create -d meshd {network}")
+    on(f"meshctl policy allow {network} --from app=web --to app=db --port 80")
+    on(f"meshctl policy isolate {network} --select app=db --ingress --egress")
+    serve(on, "db", f"--network {network}:label.app=db")
+    serve(there, "web", f"--network {network}:label.app=web")
+    serve(there, "cache", f"--network {network}")
+    reconnect = f"podman network disconnect {network} db; podman network connect {network} db"
+    try:
+        for step in ("true", reconnect, "podman restart -t0 db"):
+            on(step)
+            (db,), (cache,) = addresses(on, "db"), addresses(there, "cache")
+            wait_for_page(there, "web", db, "db")
+            assert there.attempt(f"podman exec cache busybox timeout 1 wget -qO- {db}")[0]
+            assert on.attempt(f"podman exec db busybox timeout 1 wget -qO- {cache}")[0]
+    finally:
+        there("podman rm -f -t0 web cache")
