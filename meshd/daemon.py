@@ -40,6 +40,7 @@ from meshd.http.activation import PassedSockets
 from meshd.kernel.namespace import Namespace
 from meshd.model import HostFacts
 from meshd.networks.ensure import ensure_bridge
+from meshd.policy import ledger
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.hooks import Job
 from meshd.runtime.notify import notify, notify_surely
@@ -127,6 +128,7 @@ async def _serve(cluster: Cluster, facts: HostFacts, passed: PassedSockets, watc
         await _unless_disk_fails(invitations.bind_earlier, cluster)
         cluster.gossip.underlay(facts.underlay_mtu)
         await _unless_disk_fails(adopt.at_start, cluster)
+        await _unless_disk_fails(ledger.at_start, cluster)
         await ensure_bridge(cluster)
         await _unless_disk_fails(detach.release_other_boots, cluster)
         await lan.sweep(cluster)  # delete devices left by interrupted attaches

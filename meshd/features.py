@@ -13,6 +13,7 @@ from meshd.monitor.feature import FEATURE as MONITOR
 from meshd.networks.feature import FEATURE as NETWORKS
 from meshd.policy.enforce import FEATURE as POLICY_ENFORCEMENT
 from meshd.policy.feature import FEATURE as POLICY
+from meshd.policy.ledger import FEATURE as POLICY_LEDGER
 from meshd.runtime import eventlog
 from meshd.services.backend_feature import FEATURE as BACKENDS
 from meshd.services.feature import FEATURE as SERVICES
@@ -31,6 +32,7 @@ FEATURES = (
     FEEDS,
     POLICY,
     POLICY_ENFORCEMENT,
+    POLICY_LEDGER,
     DIAGNOSE,
     DOCKER,
 )

@@ -33,6 +33,9 @@ class FakeTables:
     def findings(self, error):
         return [], []
 
+    def held(self):
+        return dict(self.elements)
+
     def counters(self, name):
         return {}
 
