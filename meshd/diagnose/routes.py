@@ -68,7 +68,8 @@ async def _resolve_trace_ends(call: Call) -> trace.Ends:
     if not re.fullmatch("[0-9]{1,5}", port) or int(port) > 65535:
         raise BadRequest("port: not a number from 0 to 65535")
     behind = await services.behind(call.cluster, ends, names[1], int(port))
-    return msgspec.structs.replace(ends, behind=behind)
+    replicas = await services.replicas(call.cluster, ends.source, names[1], int(port))
+    return msgspec.structs.replace(ends, behind=behind, replicas=replicas)
 
 
 async def _trace(call: Call, body: trace.TraceRequest) -> Verdict:

@@ -36,7 +36,22 @@ async def ends(cluster: Cluster, source: str, target: str) -> Ends:
     port = next((each.port for each in spec.port_maps(found.service.ports) if each.protocol == "tcp"), 0)
     here = bool(port) and found.source.host == cluster.me.hex()
     name = trace.dns_name(cluster, found.source, found.service.name) if target != found.target.ip else ""
-    return Ends(found.source, found.target, here, 0, port, [found.source.id] if here else [], dns_name=name)
+    namesakes = (each for each in cluster.part(ServiceTable).values() if each.name == found.service.name)
+    addresses = sorted(text_ip(ip) for each in namesakes for ip in each.ips) if name else []
+    local = [found.source.id] if here else []
+    return Ends(found.source, found.target, here, 0, port, local, dns_name=name, addresses=addresses)
+
+
+async def replicas(cluster: Cluster, source: End, target: str, port: int) -> list[trace.Replica]:
+    """Return the backends that get the connections to a TCP port, if ``target`` is a service with several."""
+    found = await _find(cluster, source.id, target) if source.id else None
+    if found is None:
+        return []
+    mapped = {
+        each.port: each.target for each in spec.port_maps(found.service.ports) if each.protocol == "tcp"
+    }
+    active = [each.id for each in cluster.part(ServiceTable).backends(found.id) if each.active]
+    return trace.replicas(cluster, source, active, mapped[port]) if port in mapped else []
 
 
 async def behind(cluster: Cluster, found: Ends, target: str, port: int) -> list[End]:

@@ -15,7 +15,7 @@ from meshd import shell
 from meshd.diagnose import evidence, relay
 from meshd.diagnose.facts import End, Facts, Path, Reply, Seen, Silence, Step, Survey, Underlay, Verdict
 from meshd.diagnose.path import judge, judge_hosts, judge_translated
-from meshd.dns.zone import DOMAIN
+from meshd.dns.zone import DOMAIN, contains
 from meshd.errors import BadRequest, Conflict, NotFound
 from meshd.model import (
     UNKNOWN_NETNS,
@@ -37,6 +37,7 @@ from meshd.plan.firewall import isolates_ports
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.tables import Tables
 from meshd.state import pods
+from meshd.state.compose import origin
 from meshd.state.lookup import ID_PREFIX_MIN_CHARS, hosts_meant
 from meshd.state.networks.encrypted import is_encrypted, overlay_needs
 from meshd.swim.members import State
@@ -85,6 +86,18 @@ class PingRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     to: str
 
 
+class Replica(msgspec.Struct, frozen=True):
+    """One of the endpoints that share the target's name, or a backend that gets a service's connections.
+
+    ``port`` is the backend's TCP port, or 0 if the target is not a service.
+    ``project`` is the container's Compose project, if it has one.
+    """
+
+    end: End
+    port: int = 0
+    project: str = ""
+
+
 class Ends(msgspec.Struct, frozen=True):
     """The resolved ends of a path.
 
@@ -96,6 +109,8 @@ class Ends(msgspec.Struct, frozen=True):
     ``ipv6`` is its IPv6 address if both ends have one beside the address that is traced.
     If the source is a client outside the cluster, the trace waits ``watch_s`` seconds for its connections.
     ``behind`` has endpoints on this host to which the target, a service or a published port, forwards.
+    ``replicas`` is empty unless the target has several. Each must then be traced by its id or address.
+    ``addresses`` has the addresses of the endpoints or services with the target's name, on all networks.
     """
 
     source: End
@@ -109,6 +124,8 @@ class Ends(msgspec.Struct, frozen=True):
     ipv6: str = ""
     watch_s: int = 0
     behind: list[End] = []
+    replicas: list[Replica] = []
+    addresses: list[str] = []
 
 
 class _Found(msgspec.Struct, frozen=True):
@@ -118,11 +135,12 @@ class _Found(msgspec.Struct, frozen=True):
     target: End
     item: Item
     barred: tuple[str, str] | None
+    named: Sequence[EndpointId] = ()  # all endpoints that the target's text matches
 
 
 async def ends(cluster: Cluster, source: str, target: str) -> Ends:
     """Resolve the names of a path's two ends. Raises NotFound, Conflict."""
-    found = await _find(cluster, source, target)
+    found = await _find(cluster, source, target, any_replica=True)
     local = [end.id for end in (found.source, found.target) if end.id and end.host == cluster.me.hex()]
     mtu = networks.mtu(cluster, found.item)
     if same_container(cluster, found.source.id, found.target.id):
@@ -139,7 +157,26 @@ async def ends(cluster: Cluster, source: str, target: str) -> Ends:
     endpoint = cluster.endpoints[bytes.fromhex(found.target.id)]
     by_id = found.target.id.startswith(target.lower()) and target not in (endpoint.name, *endpoint.aliases)
     name = "" if by_id else dns_name(cluster, found.source, target)
-    return msgspec.structs.replace(resolved, dns_name=name, ipv6=six[1] if dual_stack else "")
+    named = {id_: cluster.endpoints[id_] for id_ in found.named if not by_id}
+    beside = [id_ for id_, each in named.items() if each.network == endpoint.network]
+    return msgspec.structs.replace(
+        resolved,
+        dns_name=name,
+        ipv6=six[1] if dual_stack else "",
+        replicas=replicas(cluster, found.source, beside) if found.barred is None else [],
+        addresses=sorted(text_ip(ip) for each in named.values() for ip in each.ips) if name else [],
+    )
+
+
+def replicas(tables: Tables, source: End, ids: Sequence[EndpointId], port: int = 0) -> list[Replica]:
+    """Describe a target's endpoints, in the source's address family. Returns nothing for a single one."""
+    family = 16 if ":" in source.ip else 4
+    found = [
+        Replica(end_of(tables, id_, family), port, origin(tables.endpoints[id_].labels).project)
+        for id_ in ids
+    ]
+    found.sort(key=lambda each: (each.end.host_name, each.end.name, each.end.ip))
+    return found if len(found) > 1 else []
 
 
 def same_container(tables: Tables, one: str, other: str) -> bool:
@@ -357,8 +394,11 @@ def _path(cluster: Cluster, source: End, target: End, item: Item | None) -> Path
 # --- resolving the ends ---------------------------------------------------------------------------------
 
 
-async def _find(cluster: Cluster, source: str, target: str) -> _Found:
-    """Resolve both ends. If a name is ambiguous, prefer endpoints that share a network, then local ones."""
+async def _find(cluster: Cluster, source: str, target: str, *, any_replica: bool = False) -> _Found:
+    """Resolve both ends. If a name is ambiguous, prefer endpoints that share a network, then local ones.
+
+    With ``any_replica``, a name that several endpoints on the source's network share means the first of them.
+    """
     sources, targets = await _meant(cluster, source), await _meant(cluster, target)
     # A source endpoint may have been removed while we awaited the search for the target.
     sources = [id_ for id_ in sources if id_ in cluster.endpoints]
@@ -367,16 +407,19 @@ async def _find(cluster: Cluster, source: str, target: str) -> _Found:
         if _ip(source) is not None:
             hint += "; for a client outside the cluster, trace to a host's cluster address with --port"
         raise NotFound(f"no endpoint {source[:80]!r}", _removed(cluster, source) or hint)
-    on = cluster.endpoints
+    on, named = cluster.endpoints, targets
     pairs = [(one, other) for one in sources for other in targets if on[one].network == on[other].network]
     if pairs:
         sources, targets = ([*dict.fromkeys(some)] for some in zip(*pairs, strict=True))
-    from_id, ip = _only(cluster, source, _local_first(cluster, sources)), _ip(target)
+    ip = _ip(target)
+    from_id = _source(cluster, source, sources, ip)
     item = networks.by_id(cluster, on[from_id].network)
     if targets:
         beside = [id_ for id_ in targets if on[id_].network == on[from_id].network and id_ != from_id]
-        to_id = _only(cluster, target, _local_first(cluster, beside or targets))
-        return _Found(*_pair(cluster, from_id, to_id, ip), item, _barred(cluster, from_id, to_id))
+        preferred = _local_first(cluster, beside or targets)
+        shared = any_replica and all(target in (on[id_].name, *on[id_].aliases) for id_ in preferred)
+        to_id = min(preferred) if beside and shared else _only(cluster, target, preferred)
+        return _Found(*_pair(cluster, from_id, to_id, ip), item, _barred(cluster, from_id, to_id), named)
     if ip is None:
         hint = _removed(cluster, target) or "meshctl endpoint ls lists them; or give an address"
         if "." in target and on[from_id].host != cluster.me:
@@ -431,7 +474,28 @@ async def source_on(cluster: Cluster, text: str, among: Collection[NetworkId]) -
     If several endpoints match, one on this host is preferred.
     """
     found = [id_ for id_ in await _meant(cluster, text) if cluster.endpoints[id_].network in among]
-    return _only(cluster, text, _local_first(cluster, found)) if found else None
+    return _source(cluster, text, found, None) if found else None
+
+
+def _source(cluster: Cluster, text: str, found: Sequence[EndpointId], ip: bytes | None) -> EndpointId:
+    """Choose the source among the endpoints that ``text`` names. Raises Conflict.
+
+    If they all belong to one local container, choose an endpoint from which it can reach the address ``ip``.
+    """
+    found = _local_first(cluster, found)
+    first = cluster.attachments.get(found[0])
+    if first is None or not cluster.attachments.beside(first) >= {*found}:
+        return _only(cluster, text, found)
+
+    def rank(id_: EndpointId) -> tuple[bool, bool, bool, str]:
+        endpoint = cluster.endpoints[id_]
+        network = cluster.networks.get(endpoint.network)
+        has_family = ip is None or any(len(each) == len(ip) for each in endpoint.ips)
+        if network is None:
+            return True, True, True, ""
+        return not (ip and contains(network, ip)), not has_family, network.internal, network.name
+
+    return min(found, key=rank)
 
 
 async def _meant(tables: Tables, text: str) -> list[EndpointId]:

@@ -195,6 +195,11 @@ class Directory:
             )
         return self._reachable[source, server]
 
+    def is_on_network(self, address: str) -> bool:
+        """Return whether an address is on a bridge or overlay network that this host's containers use."""
+        ip = Address(address.partition("%")[0], 0).packed
+        return any(contains(self._cluster.networks[id_], ip) for id_ in self._local_networks())
+
     def _local_networks(self) -> list[NetworkId]:
         """Return the networks that have an endpoint on this host, except LAN networks such as macvlan."""
         networks = self._cluster.networks

@@ -7,6 +7,7 @@
     probe KEY       pass a socket whose queries are treated like the container's own
     release KEY     stop intercepting
     forwarders ID   list the resolvers to which Docker forwards a container's queries
+    resolvers KEY   list the name servers in the container's resolv.conf
     ping            list the keys whose namespace Docker has dropped
 
 Docker 28 creates a container's namespace before it calls Join. Earlier versions create it afterwards, and
@@ -44,6 +45,8 @@ class DnsHelper:
         self._errors: dict[str, str] = {}  # why a key is not in ``_open``
         # The namespaces that have yet to appear, each with a deadline and an event for the end of the wait.
         self._awaited: dict[str, tuple[float, trio.Event]] = {}
+        self._sandboxes = sandboxes.Sandboxes()
+        self._fetched: dict[str, bytes] = {}  # by key: each resolv.conf that only Docker could read
         self._poll = trio.Event()
         self._closing = trio.CapacityLimiter(1)
 
@@ -84,6 +87,8 @@ class DnsHelper:
             return stale
         if verb == "forwarders":
             return await sandboxes.forwarders(self._engine, request.subject)
+        if verb == "resolvers":
+            return await self._resolvers(key)
         if verb == "release":
             self._release(key)
         elif verb in ("intercept", "await"):
@@ -105,6 +110,15 @@ class DnsHelper:
                 kind = socket.SOCK_STREAM if verb == "tcp" else socket.SOCK_DGRAM
                 sockets.append(found.client(kind, bypass=verb != "probe"))
         return None
+
+    async def _resolvers(self, key: str) -> list[str] | None:
+        if (sandbox := self._sandboxes.by_key.get(key)) is None:
+            return None
+        text = sandboxes.read_resolv_conf(sandbox)
+        if text is None and (text := self._fetched.get(key)) is None:  # for example, a file below /home
+            self._fetched[key] = b""  # do not try again if Docker fails
+            text = self._fetched[key] = await sandboxes.fetch_resolv_conf(self._engine, sandbox.container)
+        return sandboxes.name_servers(text)
 
     async def _watch(self) -> None:
         while True:
@@ -129,6 +143,7 @@ class DnsHelper:
 
     def _release(self, key: str) -> None:
         self._errors.pop(key, None)
+        self._fetched.pop(key, None)
         if key in self._awaited:
             self._awaited.pop(key)[1].set()
         if key in self._open:
@@ -142,9 +157,10 @@ class DnsHelper:
         async def tell(some: list[sandboxes.Sandbox]) -> None:
             nonlocal reached
             if not reached:
-                reached = True
+                reached, self._sandboxes = True, sandboxes.Sandboxes()
                 await self._send(EngineState())
             for each in some:
+                self._sandboxes.put(each)
                 await self._send(Described(each))
 
         while True:

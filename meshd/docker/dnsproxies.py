@@ -19,7 +19,7 @@ from meshd.dns.resolvconf import servers
 from meshd.dns.server import Resolver, connections_max
 from meshd.dns.shares import Shares
 from meshd.dns.zone import DOMAIN, Client, contains
-from meshd.docker import binding, dnswarning, engine, sandboxes
+from meshd.docker import binding, dnswarning, engine, sandboxes, shortnames
 from meshd.docker.helperlink import Described, EngineState, HelperError, HelperLink, Verb
 from meshd.docker.sandboxes import Sandbox, Sandboxes
 from meshd.model import Address, EndpointId
@@ -57,6 +57,7 @@ class _Container:
         self.intercepted = False  # whether the current helper has been asked to intercept its queries
         self.proxy: Proxy | None = None
         self.failures = 0  # consecutive checks in which it could not resolve cluster names
+        self.bypass = ""  # see dnswarning.bypass
         self.error = ""  # why the helper could not intercept its queries
         self.forwarders: list[str] | None = None  # see sandboxes.forwarders
         self.forwarders_known = False
@@ -79,12 +80,24 @@ class _Container:
             if ours and question and (owner.trouble or question.name.endswith(DOMAIN)):
                 return ours.pack(request)
             return None if owner.trouble else message.error(request, message.SERVFAIL)
-        if question and question.type in DOCKERS_TYPES and owner.sandboxes.resolves(sandbox, question.name):
+        if question and question.type in DOCKERS_TYPES and self._is_dockers(sandbox, client, question.name):
             return None
         if ours is None and await self._is_sealed(sandbox, client):
             ours = directory.reply_to(client, question, tcp=tcp) if question else None
             return ours.pack(request) if ours else message.error(request, message.REFUSED)
         return None if ours is None else ours.pack(request)
+
+    def _is_dockers(self, sandbox: Sandbox, client: Client, name: str) -> bool:
+        """Return whether Docker knows a name, and its answer takes precedence over meshd's."""
+        owner = self._owner
+        holders = [
+            shortnames.Holder(owner.endpoints_of(each.key), network)
+            for network, each in owner.sandboxes.holders(sandbox, name)
+        ]
+        return name in sandbox.links or (
+            bool(holders)
+            and not shortnames.service_wins(owner.cluster, self.endpoints, client, name, holders)
+        )
 
     async def _is_sealed(self, sandbox: Sandbox, client: Client) -> bool:
         """Return whether a container whose meshd networks are all internal must get no outside names.
@@ -156,6 +169,10 @@ class DnsProxies:
         if any(self._reported.get(each) != sandbox for each in endpoints):
             self._reported |= dict.fromkeys(endpoints, sandbox)
             self.changed()
+
+    def endpoints_of(self, key: str) -> frozenset[EndpointId]:
+        """Return the endpoints of the container with this sandbox key."""
+        return self._containers[key].endpoints if key in self._containers else frozenset()
 
     def proxy_of(self, endpoint: EndpointId) -> Proxy | None:
         """Return the proxy that receives the queries of an endpoint's container, if it has one."""
@@ -310,10 +327,18 @@ class DnsProxies:
                     nursery.start_soon(proxy.run)
                     await trio.sleep(RECHECK_S)
                     while True:
-                        await self._check(container, proxy.probe)
+                        await self._check(container, lambda: self._uses_proxy(container, link, proxy))
                         await trio.sleep_until(wakeups.after(RECHECK_S if container.failures else CHECK_S))
             finally:
-                container.proxy = None
+                container.proxy, container.bypass = None, ""
+
+    async def _uses_proxy(self, container: _Container, link: HelperLink, proxy: Proxy) -> bool:
+        """Return whether the proxy answers, and the container's resolv.conf sends its queries there."""
+        with trio.move_on_after(FORWARDERS_S), contextlib.suppress(HelperError):
+            container.bypass = dnswarning.bypass(
+                self.resolver, await link.ask("resolvers", container.key) or ()
+            )
+        return not container.bypass and await proxy.probe()
 
     async def _check(self, container: _Container, resolves: Callable[[], Awaitable[bool]]) -> None:
         before = container.failures
@@ -335,7 +360,9 @@ class DnsProxies:
     def _review(self) -> None:
         endpoints = self.cluster.endpoints
         failing = [
-            dnswarning.Failing(min(names), each.proxy is not None, each.error if self.link else "")
+            dnswarning.Failing(
+                min(names), each.proxy is not None, each.error if self.link else "", each.bypass
+            )
             for each in self._containers.values()
             if each.failures > 1
             and (names := [endpoints[id_].name for id_ in each.endpoints if id_ in endpoints])

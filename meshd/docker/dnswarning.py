@@ -5,10 +5,12 @@ without a proxy, so it goes by where Docker forwards that container's queries.
 """
 
 from collections.abc import Sequence
+from ipaddress import ip_address
 from typing import NamedTuple
 
 from meshd import shell
 from meshd.alarms import Alarm, AlarmKind
+from meshd.dns.resolvconf import servers
 from meshd.dns.server import Resolver
 from meshd.dns.zone import DOMAIN
 from meshd.model import text_ip
@@ -24,6 +26,18 @@ class Failing(NamedTuple):
     name: str
     has_proxy: bool
     error: str  # why the helper unit could not set up a proxy; "" if the unit is not running
+    bypass: str = ""  # the name server in the container's resolv.conf, if meshd does not get its queries
+
+
+def bypass(resolver: Resolver, name_servers: Sequence[str]) -> str:
+    """Return the first name server of a container's resolv.conf if its queries miss meshd, or else "".
+
+    A name server inside the container or on a meshd network may forward to meshd, so it does not count.
+    """
+    first = servers(name_servers[:1])  # this omits meshd's own addresses
+    if not first or first[0] in resolver.redirected or ip_address(first[0].partition("%")[0]).is_loopback:
+        return ""
+    return "" if resolver.directory.is_on_network(first[0]) else first[0]
 
 
 def is_forwarded(
@@ -44,13 +58,20 @@ def is_forwarded(
 
 def alarm(failing: Sequence[Failing]) -> Alarm | None:
     """Return the alarm for these containers, or None if there are none."""
-    # The two groups need different remedies, so the alarm names one group at a time.
-    group = sorted([each for each in failing if not each.has_proxy] or failing)
+    # The groups need different remedies, so the alarm names one group at a time.
+    bypassing = [each for each in failing if each.bypass]
+    group = sorted([each for each in failing if not each.has_proxy] or bypassing or failing)
     if not group:
         return None
     names = ", ".join(each.name for each in group[:SHOWN_MAX])
     names += f" and {len(group) - SHOWN_MAX} more" if len(group) > SHOWN_MAX else ""
     symptom, first = f"Docker containers cannot resolve the cluster's names ({names})", group[0]
+    if first.bypass:
+        return ALARM(
+            f"{symptom}: the /etc/resolv.conf of {first.name} names {first.bypass}, which bypasses meshd",
+            f"put `nameserver {DOCKER_RESOLVER}` first in that file, or recreate the container without "
+            f"its own resolv.conf and with --dns {first.bypass} (Compose: dns)",
+        )
     if first.has_proxy:
         return ALARM(
             f"{symptom}: a query to {DOCKER_RESOLVER} gets no answer from meshd",

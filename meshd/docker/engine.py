@@ -128,6 +128,7 @@ class Container(msgspec.Struct, frozen=True):
     Config: Configuration = Configuration()
     State: Status = Status()
     HostConfig: HostSettings = HostSettings()
+    ResolvConfPath: str = ""
 
 
 class Listed(msgspec.Struct, frozen=True):

@@ -19,7 +19,9 @@ from meshd.docker.sandboxes import Sandbox
 MESSAGE_MAX_BYTES = 1 << 17
 SOCKETS_MAX = 2  # per message
 
-Verb = Literal["ping", "intercept", "await", "listeners", "release", "udp", "tcp", "probe", "forwarders"]
+Verb = Literal[
+    "ping", "intercept", "await", "listeners", "release", "udp", "tcp", "probe", "forwarders", "resolvers"
+]
 
 
 class Request(msgspec.Struct, frozen=True):

@@ -6,10 +6,11 @@ Asking the resolver itself whether it knows a name is no option, because it forw
 
 import contextlib
 import io
+import os
 import re
+import stat
 import tarfile
-from collections import Counter
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 from ipaddress import ip_address
 from urllib.parse import quote
 
@@ -20,9 +21,11 @@ from meshd.docker import engine
 
 FILTERS = '{"type":["network","container"],"event":["start","die","connect","disconnect","rename"]}'
 RETRY_S = 2.0
+RESOLV_CONF_MAX_BYTES = 1 << 16
 DEFAULT_BRIDGE = "bridge"  # Docker resolves no names on this network
 # Docker 26 and later list the resolvers to which they forward in a comment in the container's resolv.conf.
 _FORWARDERS = re.compile(rb"^# ExtServers: \[(.{0,1000})\]$", re.MULTILINE)
+_NAME_SERVER = re.compile(rb"^nameserver[ \t]+([0-9a-fA-F:.]{2,45})", re.MULTILINE)
 
 
 class Sandbox(msgspec.Struct, frozen=True):
@@ -35,6 +38,7 @@ class Sandbox(msgspec.Struct, frozen=True):
     ] = {}  # by Docker's network id: the names that Docker resolves to the container
     links: list[str] = []  # the aliases from --link, which only this container can resolve
     resolvers: list[str] = []  # from --dns
+    resolv_conf: str = ""  # the path of the container's /etc/resolv.conf on the host
 
 
 class Sandboxes:
@@ -43,27 +47,30 @@ class Sandboxes:
     def __init__(self) -> None:
         self.by_key: dict[str, Sandbox] = {}
         self._by_container: dict[str, Sandbox] = {}
-        self._names: Counter[tuple[str, str]] = Counter()  # how many containers have each name, by network
+        self._names: dict[tuple[str, str], set[str]] = {}  # the containers, by network and name
 
     def put(self, sandbox: Sandbox) -> None:
         """Add, replace or remove a container."""
         if (before := self._by_container.pop(sandbox.container, None)) is not None:
             self.by_key.pop(before.key, None)
             for name in _named(before):
-                self._names[name] -= 1
+                self._names[name].discard(before.container)
                 if not self._names[name]:
                     del self._names[name]
         if sandbox.key:
             self.by_key[sandbox.key] = self._by_container[sandbox.container] = sandbox
-            self._names.update(_named(sandbox))
+            for name in _named(sandbox):
+                self._names.setdefault(name, set()).add(sandbox.container)
 
-    def resolves(self, asker: Sandbox, name: str) -> bool:
-        """Return whether Docker itself answers when the container ``asker`` looks up a name."""
-        return name in asker.links or any((network, name) in self._names for network in asker.names)
+    def holders(self, asker: Sandbox, name: str) -> Iterator[tuple[str, Sandbox]]:
+        """Yield the shared network and the container for each of Docker's answers to ``asker``."""
+        for network in asker.names:
+            for container in self._names.get((network, name), ()):
+                yield network, self._by_container[container]
 
 
-def _named(sandbox: Sandbox) -> list[tuple[str, str]]:
-    return [(network, name) for network, names in sandbox.names.items() for name in names]
+def _named(sandbox: Sandbox) -> set[tuple[str, str]]:
+    return {(network, name) for network, names in sandbox.names.items() for name in names}
 
 
 async def follow(path: str, tell: Callable[[list[Sandbox]], Awaitable[None]]) -> None:
@@ -119,6 +126,7 @@ async def _inspect(path: str, container: str) -> Sandbox | None:
         {each.NetworkID: _names(found.Name, network, each) for network, each in joined.items()},
         [re.split("[:/]", link)[-1].lower() for each in joined.values() for link in each.Links or ()],
         found.HostConfig.Dns or [],
+        found.ResolvConfPath,
     )
 
 
@@ -136,13 +144,38 @@ async def forwarders(path: str, container: str) -> list[str] | None:
     A resolver that Docker queries from the host's namespace is written as ``host(ADDRESS)``. Raises
     engine.UNANSWERED, trio.TooSlowError.
     """
+    if (found := await _inspect(path, container)) is None:
+        raise engine.Refused(f"Docker does not describe the container {container[:12]}")
+    text = read_resolv_conf(found) or await fetch_resolv_conf(path, container)
+    if listed := _FORWARDERS.search(text):
+        return listed[1].decode(errors="replace").split()
+    return found.resolvers or None
+
+
+def name_servers(resolv_conf: bytes) -> list[str]:
+    """Return the name servers in the text of a resolv.conf, as far as libc uses them."""
+    return [each.decode() for each in _NAME_SERVER.findall(resolv_conf)[:3]]
+
+
+def read_resolv_conf(sandbox: Sandbox) -> bytes | None:
+    """Read a container's resolv.conf from the host's file system. Returns None if this process cannot."""
+    with contextlib.suppress(OSError, ValueError):
+        if stat.S_ISREG(os.stat(sandbox.resolv_conf).st_mode):
+            with open(os.open(sandbox.resolv_conf, os.O_RDONLY | os.O_NONBLOCK), "rb") as file:
+                return file.read(RESOLV_CONF_MAX_BYTES) or b""
+    return None
+
+
+async def fetch_resolv_conf(path: str, container: str) -> bytes:
+    """Have Docker read a container's resolv.conf. Raises engine.UNANSWERED, trio.TooSlowError.
+
+    Docker mounts all of the container's volumes for this, so it must not be done regularly.
+    """
     archive = await engine.fetch(
         path, f"/containers/{quote(container, safe='')}/archive?path=/etc/resolv.conf"
     )
     with contextlib.suppress(tarfile.TarError), tarfile.open(fileobj=io.BytesIO(archive), mode="r:") as tar:
         member = tar.next()
-        file = tar.extractfile(member) if member is not None and member.isfile() else None
-        if file is not None and (listed := _FORWARDERS.search(file.read())):
-            return listed[1].decode(errors="replace").split()
-    found = await _inspect(path, container)
-    return (found.resolvers or None) if found else None
+        if member is not None and member.isfile() and (file := tar.extractfile(member)) is not None:
+            return file.read(RESOLV_CONF_MAX_BYTES)
+    return b""

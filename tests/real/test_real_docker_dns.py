@@ -215,6 +215,37 @@ def test_dockers_own_names_come_first(helped, programs):
     becomes(helped.db["green"], ask, helped, "app", "db")
 
 
+def test_a_services_short_name_leads_past_a_local_replica_to_the_service(helped):
+    engine, host = helped.engine, helped.host
+    service = host.json("service", "create", "green", "api", "--port", "80:8000")
+    serve = ("httpd", "-f", "-p", "8000")
+    engine.well(
+        "run", "-d", "--name", "replica", "--network", "green", "--network-alias", "api", IMAGE, *serve
+    )
+    engine.run("cron", "green")
+    try:
+        becomes(service["ips"], ask, helped, "cron", "api")
+        assert ask(helped, "replica", "api") == [engine.ip("replica", "green")]
+        assert "fine: cron reaches service api" in host.meshctl("trace", "cron", "api").stdout
+        assert (
+            "replica resolves api to" in host.meshctl("trace", "replica", "api").stdout.split("warning:")[1]
+        )
+    finally:
+        host.json("service", "rm", "api")
+    becomes([engine.ip("replica", "green")], ask, helped, "cron", "api")
+
+
+@pytest.mark.remedy("docker-dns")
+def test_a_container_whose_resolv_conf_bypasses_meshd_is_reported(helped):
+    helped.engine.run("app", "green")
+    rewrite = partial(helped.engine.well, "exec", "app", "sh", "-c", 'echo "$0" >/etc/resolv.conf')
+    rewrite("nameserver 198.51.100.53")
+    line = alarm(helped, r"resolv.conf of app names 198.51.100.53.* put `(.*?)` first")[1]
+    rewrite(f"{line}\nnameserver 198.51.100.53")
+    assert f"app resolves db to {helped.db['green'][0]}" in helped.host.meshctl("trace", "app", "db").stdout
+    all_is_well(helped)
+
+
 def test_a_short_name_resolves_if_the_host_sets_ndots(helped, programs):
     use_resolvers(helped, STUB, options="search corp.example\noptions ndots:2\n")
     restart(helped.host)

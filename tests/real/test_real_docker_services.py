@@ -7,7 +7,6 @@ import pytest
 from realdocker import IMAGE, image
 
 from meshctl.lab.host import SETTLE_S, wait_for
-from meshd.plan.names import NAME_SERVERS
 from tests.lab.advice.site import advised
 
 pytestmark = pytest.mark.long
@@ -95,23 +94,6 @@ def test_trace_prints_the_command_that_shows_why_dockers_health_check_fails(pair
         here.well("rm", "-f", "sick")
         there.well("rm", "-f", "visitor")
         here.host.meshctl("service", "rm", "ward")
-
-
-def test_a_caller_beside_a_replica_gets_the_services_address_as_the_manual_says(pair):
-    here, _ = pair
-    here.run("web1", "blue", "--network-alias", "web", "--label", "meshd.service=web 80", command=FOR_EVER)
-    wait_for("the service exists", SETTLE_S, lambda: here.host.get("services"))
-    (service,) = here.host.get("services")
-
-    def resolved(name, *flags):
-        caller = ("run", "--rm", "--network", "blue", "--dns", NAME_SERVERS[0], *flags, IMAGE)
-        return here.docker(*caller, "ping", "-c", "1", "-W", "1", name).stdout.split()[2].strip("():")
-
-    assert resolved("web") == here.ip("web1", "blue")
-    assert resolved("web.blue.mesh.internal") == service["ips"][0]
-    assert resolved("web", "--dns-search", "mesh.internal", "--dns-opt", "ndots:1") == service["ips"][0]
-    here.well("rm", "-f", "web1")
-    here.host.json("service", "rm", "web")
 
 
 @pytest.mark.remedy("service-label")

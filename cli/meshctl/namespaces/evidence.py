@@ -9,11 +9,11 @@ import os
 import re
 import subprocess
 import sys
-from collections.abc import Container, Iterator, Mapping
+from collections.abc import Container, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, closing, contextmanager, nullcontext, suppress
 from functools import partial
 from ipaddress import ip_address
-from typing import Any
+from typing import Any, NamedTuple
 
 from meshcni import plugin
 from meshctl.errors import Unreachable
@@ -94,27 +94,22 @@ def sockets_behind(ends: Mapping[str, Any], inspected: Container[str] = ()) -> d
 
 
 @contextmanager
-def name_looked_up(source: Mapping[str, str], name: str, short_name: str) -> Iterator[dict[str, Any]]:
-    """Resolve a name from inside the source container, and yield the result as a dict.
+def name_looked_up(source: Mapping[str, str], name: str) -> Iterator[dict[str, Any]]:
+    """Query the source container's resolvers for exactly ``name``, and yield the result as a dict.
 
-    If the name resolves, the dict has the keys ``address`` and ``pinned``, which lists the addresses of
-    ``short_name`` in the container's /etc/hosts. If it does not resolve, the dict is a trace request that
-    asks the daemon for the cause, and the DNS query is repeated until the block ends. If the container cannot
-    be entered, the dict is empty.
+    If the name resolves, the dict has the key ``addresses``. If it does not resolve, the dict is a trace
+    request that asks the daemon for the cause, and the DNS query is repeated until the block ends. If the
+    container cannot be entered, the dict is empty.
     """
     with probe.namespace_of(source) as within:
         if within is None:
             yield {}
             return
-        etc = within(lookup.configuration)
-        own, kind = (MESHD6, lookup.AAAA) if ":" in source["ip"] else (MESHD, lookup.A)
-        answers: dict[str, lookup.Answer] = {}
-        for server in lookup.resolvers(etc) if etc else [own]:
-            answers[server] = within(partial(lookup.ask, server, name, kind))
-            if answers[server].result in ("answered", "unknown"):  # like libc, stop at a definite answer
-                break
-        if address := answers[server].address:
-            yield {"address": address, "pinned": lookup.pinned(etc, short_name) if etc else []}
+        own, kind = _name_server(source)
+        answers = within(lambda: _ask_in_turn(source, lookup.configuration(), name))
+        server = [*answers][-1]
+        if addresses := answers[server].addresses:
+            yield {"addresses": addresses}
             return
         direct = answers.get(own) or within(partial(lookup.ask, own, name, kind))
         asked = {"name": name, "answer": answers[server].result, "direct": direct.result}
@@ -127,6 +122,45 @@ def name_looked_up(source: Mapping[str, str], name: str, short_name: str) -> Ite
                     {source["id"]: within}, source, resolver, lookup.DNS_PORT, udp=True, dns_name=name
                 )
             yield fields
+
+
+class Resolved(NamedTuple):
+    """The addresses that a program in a container gets for a name."""
+
+    addresses: Sequence[str]
+    pinned: bool = False  # whether they come from the container's /etc/hosts
+
+
+def resolve(source: Mapping[str, str], name: str) -> Resolved | None:
+    """Resolve a name as libc does in the source container. Returns None if that cannot be entered."""
+
+    def work() -> Resolved:
+        etc = lookup.configuration()
+        if etc and (pinned := lookup.pinned(etc, name)):
+            return Resolved(pinned, pinned=True)
+        for candidate in lookup.candidates(etc, name) if etc else [name]:
+            answer = [*_ask_in_turn(source, etc, candidate).values()][-1]
+            if answer.result not in ("unknown", "failed"):  # libc stops searching if no server replies
+                return Resolved(answer.addresses)
+        return Resolved(())
+
+    with probe.namespace_of(source) as within:
+        return None if within is None else within(work)
+
+
+def _name_server(source: Mapping[str, str]) -> tuple[str, int]:
+    """Return the address of meshd's name server and the record type for the source's IP version."""
+    return (MESHD6, lookup.AAAA) if ":" in source["ip"] else (MESHD, lookup.A)
+
+
+def _ask_in_turn(source: Mapping[str, str], etc: str, name: str) -> dict[str, lookup.Answer]:
+    """Query the container's resolvers, from its namespace. Like libc, stop at a definite answer."""
+    (own, kind), answers = _name_server(source), {}
+    for server in lookup.resolvers(etc) if etc else [own]:
+        answers[server] = lookup.ask(server, name, kind)
+        if answers[server].result in ("answered", "unknown"):
+            break
+    return answers
 
 
 @contextmanager

@@ -2,6 +2,7 @@
 
 import glob
 import os
+import re
 import socket
 import stat
 from contextlib import suppress
@@ -18,14 +19,16 @@ HEADER_BYTES, POINTER = 12, 0xC0
 # failure. Together, the attempts wait about as long as libc does for one server.
 ATTEMPTS, ANSWER_S = 3, 1.7
 SERVERS_MAX = 3  # libc ignores further name servers
+SEARCH_MAX = 32  # as many search domains as Kubernetes allows
 FILE_BYTES_MAX = 1 << 16
+NAME = re.compile(r"(?=.{1,253}$)([\w-]{1,63}\.)*[\w-]{1,63}", re.ASCII)
 
 
 class Answer(NamedTuple):
     """The outcome of a query."""
 
     result: str  # "answered", "unknown" (no address), "failed", "refused", "silent" or "unreachable"
-    address: str = ""
+    addresses: tuple[str, ...] = ()
 
 
 def query(name: str, kind: int = A) -> bytes:
@@ -35,7 +38,7 @@ def query(name: str, kind: int = A) -> bytes:
 
 
 def ask(server: str, name: str, kind: int, wait_s: float = ANSWER_S) -> Answer:
-    """Query a server for a name's address. If ``wait_s`` is 0, only send one query."""
+    """Query a server for a name's addresses. If ``wait_s`` is 0, only send one query."""
     with socket.socket(socket.AF_INET6 if ":" in server else socket.AF_INET, socket.SOCK_DGRAM) as sock:
         sock.settimeout(wait_s)
         try:
@@ -56,18 +59,18 @@ def ask(server: str, name: str, kind: int, wait_s: float = ANSWER_S) -> Answer:
 
 
 def parse(reply: bytes, kind: int) -> Answer:
-    """Find the first address of type ``kind`` in a reply."""
+    """Find the addresses of type ``kind`` in a reply."""
     with suppress(IndexError, ValueError):
         if reply[3] & 0xF not in (NOERROR, NXDOMAIN):
             return Answer("failed")
-        at = _past_name(reply, HEADER_BYTES) + 4
+        at, found = _past_name(reply, HEADER_BYTES) + 4, []
         for _ in range(int.from_bytes(reply[6:8], "big")):
             at = _past_name(reply, at) + 10  # skip the record's type, class, TTL and length fields
             data = reply[at : at + int.from_bytes(reply[at - 2 : at], "big")]
             if int.from_bytes(reply[at - 10 : at - 8], "big") == kind:
-                return Answer("answered", str(ip_address(data)))
+                found.append(str(ip_address(data)))
             at += len(data)
-        return Answer("unknown")
+        return Answer("answered" if found else "unknown", tuple(found))
     return Answer("failed")
 
 
@@ -95,6 +98,19 @@ def resolvers(etc: str) -> list[str]:
     lines = _lines(f"{etc}/resolv.conf")
     found = [_address(words[1]) for words in lines if words[0] == "nameserver" and words[1:]]
     return [*filter(None, found)][:SERVERS_MAX] or ["127.0.0.1"]
+
+
+def candidates(etc: str, name: str) -> list[str]:
+    """Return the names that libc tries for ``name``, in order, given the search list and ndots."""
+    domains, ndots = [], 1
+    for keyword, *values in _lines(f"{etc}/resolv.conf"):
+        if keyword in ("search", "domain"):
+            domains = [each.strip(".") for each in values if each.strip(".")]
+        for option in values if keyword == "options" else ():
+            if given := re.fullmatch("ndots:([0-9]{1,3})", option):
+                ndots = int(given[1])
+    searched = [full for each in domains[:SEARCH_MAX] if NAME.fullmatch(full := f"{name}.{each}")]
+    return [name, *searched] if name.count(".") >= ndots else [*searched, name]
 
 
 def pinned(etc: str, name: str) -> list[str]:

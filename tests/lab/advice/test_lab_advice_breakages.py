@@ -236,7 +236,7 @@ def test_a_containers_resolver_and_hosts_file_are_checked(site, tmp_path):
             resolv_conf.write_text(step["remedy"].split("`")[1])
             assert "/etc/hosts gives db the address 192.0.2.9" in warning(site.trace("web db"))["detail"]
             hosts.write_text("")
-            assert site.trace("web db")["steps"][-1]["detail"] == "web resolves db.blue.mesh.internal"
+            assert site.trace("web db")["steps"][-1]["detail"] == f"web resolves db to {site.words['db']}"
             assert (
                 str(site.words["db"])
                 in site.host.run(

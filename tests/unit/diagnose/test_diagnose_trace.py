@@ -105,6 +105,7 @@ async def test_an_end_is_found_by_name_alias_address_or_id(site, text):
         bridge=bridge,
         dns_name="web.blue.mesh.internal",
         ipv6="fd00:1::2",
+        addresses=["10.1.0.2", "fd00:1::2"],
     )
     assert await ends(site.one, text, "web") == expected
 

@@ -1,5 +1,7 @@
 """Who answers a Docker container's query: meshd, Docker's resolver, or nobody yet."""
 
+from ipaddress import ip_address
+
 import dns.message
 import dns.rcode
 import pytest
@@ -11,6 +13,9 @@ from meshd.docker.sandboxes import Sandbox
 from meshd.endpoints.request import AttachRequest, Netns
 from meshd.model import UNKNOWN_NETNS
 from meshd.networks import networks
+from meshd.services import manage
+from meshd.services.spec import ServiceRequest
+from meshd.services.table import ServiceTable
 from meshd.state.networks.request import NetworkRequest
 from tests.support.cluster import BOOT
 from tests.support.world import World, attach
@@ -51,3 +56,39 @@ async def test_who_answers(autojump_clock, internal, networks_seen, forwarders, 
         proxies.sandboxes.put(Sandbox("c1", "key", networks_seen))
     reply = await container.reply(dns.message.make_query(name, "A").to_wire(), tcp=False)
     assert (reply and dns.rcode.to_text(dns.message.from_wire(reply).rcode())) == answer
+
+
+SHOP, BLOG = ({"com.docker.compose.project": each} for each in ("shop", "blog"))
+BACKEND = {"app": "api"}
+
+
+@pytest.mark.parametrize(
+    ("name", "labels", "shared", "caller", "is_service"),
+    [
+        ("api", SHOP | BACKEND, NET, "cron", True),
+        ("api.blue", SHOP | BACKEND, NET, "cron", True),
+        ("api", SHOP | BACKEND, "default", "cron", True),
+        ("api", BLOG, NET, "cron", True),  # another project's container does not take the name
+        ("api", {}, NET, "cron", True),
+        ("api", SHOP, NET, "cron", False),  # the service is another project's
+        ("api", {}, "default", "cron", False),
+        ("api", SHOP | BACKEND, NET, "beside", False),  # a program may bind to its own name
+        ("beside", SHOP | BACKEND, NET, "cron", False),
+    ],
+)
+async def test_a_service_takes_its_name_from_local_containers(name, labels, shared, caller, is_service):
+    (cluster,) = World().hosts
+    await networks.create_network(cluster, NetworkRequest("blue", "overlay", ("10.1.0.0/24",)))
+    created = await manage.create(cluster, ServiceRequest("blue", "api", ("80:8000",), ("app=api",)))
+    service = cluster.part(ServiceTable)[created.id]
+    proxies = cluster.part(DnsProxies)
+    for key, given, names in (("cron", SHOP, []), ("beside", labels, ["beside", "api", "api.blue"])):
+        request = AttachRequest("blue", Netns(UNKNOWN_NETNS, BOOT), "eth", name=key, labels=given)
+        made = await attach(cluster, request, f"docker/{NET}/{key}")
+        proxies._containers[key] = dnsproxies._Container(key, proxies)
+        proxies._containers[key].endpoints = frozenset([made.id])
+        proxies.sandboxes.put(Sandbox(key, key, {shared: names}))
+    await cluster.part(Resolver).directory.load()
+    reply = await proxies._containers[caller].reply(dns.message.make_query(name, "A").to_wire(), tcp=False)
+    answer = reply and ip_address(dns.message.from_wire(reply).answer[0][0].address).packed
+    assert answer == (service.ips[0] if is_service else DOCKER)

@@ -2,6 +2,7 @@
 
 import io
 import json
+import os
 import tarfile
 from types import SimpleNamespace
 
@@ -15,14 +16,18 @@ MESHD, SITE, IP = "169.254.53.53", "192.0.2.53", bytes([10, 1, 0, 2])
 
 
 def test_a_name_is_known_on_its_network_until_its_last_container_has_left():
-    known, asker = Sandboxes(), Sandbox("c0", "k0", {"front": []}, links=["alias"])
+    known, asker = Sandboxes(), Sandbox("c0", "k0", {"front": []})
+
+    def holders(name):
+        return sorted(each.key for _, each in known.holders(asker, name))
+
     known.put(Sandbox("c1", "k1", {"front": ["web"], "back": ["db"]}))
     known.put(Sandbox("c2", "k2", {"front": ["web"]}))
-    assert [known.resolves(asker, name) for name in ("web", "alias", "db")] == [True, True, False]
+    assert (holders("web"), holders("db")) == (["k1", "k2"], [])
     known.put(Sandbox("c1", "k1", {"back": ["db"]}))
-    assert known.resolves(asker, "web")
+    assert holders("web") == ["k2"]
     known.put(Sandbox("c2"))
-    assert not known.resolves(asker, "web")
+    assert holders("web") == []
     assert [*known.by_key] == ["k1"]
 
 
@@ -67,6 +72,32 @@ def test_whether_forwarded_queries_reach_meshd(forwarders, own, asked, internal,
     directory = SimpleNamespace(askers={"10.1.0.2"} if asked else set())
     resolver = SimpleNamespace(directory=directory, own_resolvers=[own], redirected=[SITE])
     assert dnswarning.is_forwarded(resolver, forwarders, [IP], internal=internal) == reached
+
+
+def test_only_a_regular_file_is_read_as_a_containers_resolv_conf(tmp_path):
+    (tmp_path / "file").write_bytes(
+        b"# nameserver 192.0.2.1\nnameserver\t192.0.2.2 # own\r\nnameserver ::1\n\xff"
+    )
+    os.mkfifo(tmp_path / "pipe")
+    file, *others = (
+        sandboxes.read_resolv_conf(Sandbox("c", resolv_conf=str(tmp_path / name)))
+        for name in ("file", "pipe", "missing", "")
+    )
+    assert (sandboxes.name_servers(file), others) == (["192.0.2.2", "::1"], [None] * 3)
+
+
+@pytest.mark.parametrize(
+    ("name_servers", "bypass"),
+    [
+        (["198.51.100.1", "127.0.0.11"], "198.51.100.1"),
+        (["2001:db8::53"], "2001:db8::53"),
+        *(([first, "198.51.100.1"], "") for first in ("127.0.0.11", "::1", SITE, MESHD, "10.1.0.53")),
+        ([], ""),
+    ],
+)
+def test_whether_a_containers_resolv_conf_bypasses_meshd(name_servers, bypass):
+    directory = SimpleNamespace(is_on_network=lambda address: address.startswith("10.1."))
+    assert dnswarning.bypass(SimpleNamespace(directory=directory, redirected=[SITE]), name_servers) == bypass
 
 
 def test_the_alarm_names_a_few_containers_and_the_remedy_for_them():

@@ -110,15 +110,16 @@ CNAME, A = (
 @pytest.mark.parametrize(
     ("code", "count", "records", "expected"),
     [
-        (0, 2, CNAME + A, ("answered", "192.0.2.9")),
-        (0, 1, CNAME, ("unknown", "")),
-        (3, 0, b"", ("unknown", "")),
-        (2, 0, b"", ("failed", "")),
-        (0, 2, CNAME, ("failed", "")),
-        (0, 1, A[:-1], ("failed", "")),
+        (0, 2, CNAME + A, ("answered", ("192.0.2.9",))),
+        (0, 2, A + A[:-1] + b"\x0a", ("answered", ("192.0.2.9", "192.0.2.10"))),
+        (0, 1, CNAME, ("unknown", ())),
+        (3, 0, b"", ("unknown", ())),
+        (2, 0, b"", ("failed", ())),
+        (0, 2, CNAME, ("failed", ())),
+        (0, 1, A[:-1], ("failed", ())),
     ],
 )
-def test_a_dns_reply_is_read_up_to_its_first_address(code, count, records, expected):
+def test_a_dns_reply_gives_all_its_addresses(code, count, records, expected):
     header = bytes((0, 0, 0x81, 0x80 | code, 0, 1, 0, count, 0, 0, 0, 0))
     assert lookup.parse(header + QUESTION + records, lookup.A) == expected
 
