@@ -24,7 +24,7 @@ every network and endpoint, so with 1,000 of them a fixed interval would constan
 async def run(jobs: Sequence[Job], in_sync: Callable[[float], bool]) -> None:
     """Run the jobs in rounds until cancelled. ``in_sync`` says if this host's records match its peers'."""
     last_run = [trio.current_time()] * len(jobs)
-    rest = HOUSEKEEPING_S
+    rest, cost = HOUSEKEEPING_S, 0.0
     while True:
         await trio.sleep_until(wakeups.after(rest))
         now, used = trio.current_time(), time.process_time()
@@ -32,7 +32,9 @@ async def run(jobs: Sequence[Job], in_sync: Callable[[float], bool]) -> None:
             if now - last_run[number] >= job.every_s and (not job.needs_sync or in_sync(now)):
                 last_run[number] = now
                 await _attempt(job)
-        rest = rest_after(time.process_time() - used)
+        # Other tasks and threads run during a round, so a single expensive round says nothing about the jobs.
+        before, cost = cost, time.process_time() - used
+        rest = rest_after(min(before, cost))
 
 
 async def _attempt(job: Job) -> None:

@@ -15,6 +15,7 @@ import pytest
 from meshctl.lab import wires
 from meshctl.lab.host import SETTLE_S, wait_for
 from meshctl.namespaces import netns
+from meshd.housekeeping import REST_AT_MOST_S
 from meshd.kernel.host import brnetfilter
 from meshd.plan.names import NAME_SERVERS, NAME_TABLE
 from tests.lab import dnssite
@@ -220,7 +221,8 @@ def test_without_br_netfilter_services_are_masqueraded_until_it_is_loaded(lab3, 
     bridge = "mo" + one.get("networks", "pods")["id"][:8]
 
     def wait_for_doctor(state):
-        wait_for("meshd notices", SETTLE_S, lambda: doctor(one)["Kubernetes br_netfilter"]["state"] == state)
+        limit = REST_AT_MOST_S + SETTLE_S
+        wait_for("meshd notices", limit, lambda: doctor(one)["Kubernetes br_netfilter"]["state"] == state)
         one.wait_in_sync()
 
     with br_netfilter_hidden(one):

@@ -1,5 +1,7 @@
 """What housekeeping has an operator see to."""
 
+import itertools
+
 import msgspec
 import pytest
 import trio
@@ -169,3 +171,18 @@ async def test_a_job_waits_for_its_interval_and_for_the_peers(nursery, autojump_
     nursery.start_soon(housekeeping.run, jobs, lambda now: now > 57)
     await trio.sleep(68)
     assert (slow, synced) == ([30, 60], [60, 65])
+
+
+async def test_only_rounds_that_are_expensive_twice_in_a_row_slow_the_jobs_down(
+    nursery, autojump_clock, monkeypatch
+):
+    costs, cpu, times = iter([0, 1, 0, 1, 1]), [0], []
+
+    def job():
+        times.append(trio.current_time())
+        cpu[0] += next(costs, 0)
+
+    monkeypatch.setattr(housekeeping.time, "process_time", lambda: cpu[0])
+    nursery.start_soon(housekeeping.run, [Job(job)], lambda _: True)
+    await trio.sleep(70)
+    assert [later - earlier > 20 for earlier, later in itertools.pairwise(times[:6])] == [False] * 4 + [True]
