@@ -130,6 +130,7 @@ class Kind(enum.IntEnum):
     LOCAL_SERVICE = 41  # a SERVICE of a `bridge` network
     LOCAL_RULE = 43  # a RULE of a `bridge` network
     LOCAL_ISOLATION = 44  # an ISOLATION of a `bridge` network
+    FORMER_ADDRESS = 46  # the address that a container last had. id: hash of network, container and interface
 
 
 FIRST_LOCAL_KIND = Kind.LOCAL_NETWORK
@@ -464,6 +465,27 @@ class Isolation(Extensible, frozen=True, array_like=True, gc=False):
     proof: Proof = b""
 
 
+class ContainerRef(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """Identifies a container across its restarts, so that it can get its former address back."""
+
+    runtime: Short  # "docker" or "cni"
+    id: Short = ""  # the runtime's id for the container; "" if unknown
+    name: Short = ""  # "" unless the runtime allows only one container with this name on the host
+    restartable: bool = False  # the runtime may start the container again, so others should avoid its address
+    automatic: bool = False  # meshd is known to have chosen the container's address
+
+
+class FormerAddress(Extensible, frozen=True, array_like=True, gc=False):
+    """The addresses that a container last had on a network (addresses/former.py). Never leaves this host."""
+
+    network: Id16
+    index: U64
+    ips: Annotated[tuple[PackedIp, ...], msgspec.Meta(max_length=8)]
+    container: ContainerRef
+    ifname: IfName
+    serial: U64  # numbers this host's releases of addresses
+
+
 class Attachment(Extensible, frozen=True, array_like=True, gc=False):
     """The namespace and devices of a local endpoint. Never leaves this host."""
 
@@ -489,6 +511,7 @@ class Attachment(Extensible, frozen=True, array_like=True, gc=False):
     # (state/networks/allowed.py).
     allow: Annotated[tuple[Short, ...], msgspec.Meta(max_length=16)] = ()
     cluster_search: bool = False  # the cluster's domain is first in the container's DNS search list
+    container: ContainerRef | None = None  # None if the endpoint's address is not to be remembered
 
 
 class BridgePort(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -649,6 +672,7 @@ KINDS: dict[int, KindSpec] = {
     Kind.TAKEOVER: KindSpec(Takeover),
     Kind.NOTICED: KindSpec(Noticed),
     Kind.UNCHECKED: KindSpec(Unchecked),
+    Kind.FORMER_ADDRESS: KindSpec(FormerAddress),
     Kind.LOCAL_SERVICE: KindSpec(Service),
     Kind.LOCAL_RULE: KindSpec(Rule, Rule),
     Kind.LOCAL_ISOLATION: KindSpec(Isolation, Isolation),

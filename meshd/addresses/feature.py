@@ -4,6 +4,7 @@ from functools import partial
 
 from meshd.addresses import answers, space
 from meshd.addresses.confirmations import Confirmations
+from meshd.addresses.former import FormerAddresses
 from meshd.feature import Feature
 from meshd.messages import BlockAsk, Held, Hold, SubnetAsk
 from meshd.model import Kind
@@ -13,7 +14,7 @@ from meshd.state.store import Change
 
 
 def _hooks(cluster: Cluster) -> Hooks:
-    holds = Confirmations(cluster.me, cluster.grants)
+    holds, formers = Confirmations(cluster.me, cluster.grants), FormerAddresses(cluster)
 
     def grant_changed(change: Change) -> None:
         if change.item is not None:
@@ -26,8 +27,12 @@ def _hooks(cluster: Cluster) -> Hooks:
             cluster.grants.provisional.add(change.key.id)
 
     return Hooks(
-        parts=[holds],
-        index={Kind.GRANT: grant_changed, Kind.TAKEOVER: takeover_changed},
+        parts=[holds, formers],
+        index={
+            Kind.GRANT: grant_changed,
+            Kind.TAKEOVER: takeover_changed,
+            Kind.FORMER_ADDRESS: formers.changed,
+        },
         on_message={
             BlockAsk: partial(cluster.background, answers.answer, cluster),
             SubnetAsk: partial(cluster.background, answers.answer, cluster),

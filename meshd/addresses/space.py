@@ -5,6 +5,7 @@ state/addresses/blocks.py decides which blocks are granted. addresses/obtain.py 
 
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 
 from meshd.addresses import split
 from meshd.addresses.obtain import unreachable, wait
@@ -130,7 +131,11 @@ def _cut(cluster: Cluster, space: IndexSpace, asker: HostId, ask: BlockAsk) -> l
         if all(user is not None and user.host == asker for user in users):
             # No endpoint outside the requesting host uses the address, so the address may be granted.
             busy.discard(ask.start)
-    return blocks.transfer(
-        cluster.grants, space, cluster.me, asker,
-        size=ask.size, exact=ask.start if ask.exact else None, busy=busy, live=len(alive), alive=alive,
+    cut = partial(
+        blocks.transfer, cluster.grants, space, cluster.me, asker,
+        size=ask.size, exact=ask.start if ask.exact else None, live=len(alive), alive=alive,
     )  # fmt: skip
+    if use.kept and not ask.exact:
+        with suppress(Unavailable):  # stopped containers lose their addresses only if no others are free
+            return cut(busy=busy | use.kept.keys())
+    return cut(busy=busy)

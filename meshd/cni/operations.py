@@ -21,6 +21,7 @@ from meshd.cni import config as parse
 from meshd.cni.config import NETAVARK, AddRequest, CniRefusal, Code, Config
 from meshd.cni.keptlabels import KeptLabels
 from meshd.cni.records import CniCall
+from meshd.cni.requester import requester
 from meshd.cni.result import Configured, Interface, previous, result, says
 from meshd.endpoints import inherited, publish
 from meshd.endpoints.attach import attach, clear_strays
@@ -248,6 +249,7 @@ async def _add(cluster: Cluster, call: CniCall, config: Config) -> bytes:
         owner=str(owner),
         caller=call.pid,
         own_sockets=call.sockets,
+        requester=requester(cluster, asked, parse.arguments(call.environment), owner.container),
     )
     try:
         found = await reclaim_and_retry(cluster, lambda: attach(cluster, wanted))

@@ -30,6 +30,7 @@ from meshd.docker.dnsproxies import DnsProxies
 from meshd.docker.engine import ContainerFacts
 from meshd.docker.helperlink import HelperLink
 from meshd.docker.labelstore import LabelStore
+from meshd.docker.requesters import Requesters
 from meshd.runtime import wakeups
 from meshd.runtime.cluster import Cluster
 
@@ -55,6 +56,7 @@ class ContainerNames:
         self.wanted = trio.Event()
         self.describer = Describer(cluster)
         self.proxies = DnsProxies(cluster)
+        self.requesters = Requesters(cluster, self.proxies, self.wanted.set)
         self._labels = LabelStore(cluster.settings.host.state_dir)
         self._failure: Exception | None = None  # why the names cannot be read
         self._failing_since = math.inf
@@ -161,6 +163,7 @@ class ContainerNames:
         endpoints = await self.describer.apply(described)
         if endpoints and described[0].sandbox:
             self.proxies.reported(endpoints, described[0].sandbox)
+        await self.requesters.described(container, endpoints)
         await self._labels.update(container)
 
 

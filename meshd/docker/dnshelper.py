@@ -8,6 +8,9 @@
     release KEY     stop intercepting
     forwarders ID   list the resolvers to which Docker forwards a container's queries
     resolvers KEY   list the name servers in the container's resolv.conf
+    installation    describe dockerd's data directory (starts.py)
+    survey JSON     list the containers that are starting
+    locked IDS      list those of the containers that dockerd has locked
     ping            list the keys whose namespace Docker has dropped
 
 Docker 28 creates a container's namespace before it calls Join. Earlier versions create it afterwards, and
@@ -24,7 +27,7 @@ from collections.abc import Sequence
 import msgspec
 import trio
 
-from meshd.docker import engine, helperlink, sandboxes
+from meshd.docker import engine, helperlink, sandboxes, starts
 from meshd.docker.helperlink import Described, EngineState, HelperError, Reply, Request
 from meshd.docker.intercept import Interception, identity
 
@@ -48,6 +51,7 @@ class DnsHelper:
         self._sandboxes = sandboxes.Sandboxes()
         self._fetched: dict[str, bytes] = {}  # by key: each resolv.conf that only Docker could read
         self._poll = trio.Event()
+        self._reached = False  # whether Docker's events are being followed
         self._closing = trio.CapacityLimiter(1)
 
     async def run(self) -> None:
@@ -89,6 +93,8 @@ class DnsHelper:
             return await sandboxes.forwarders(self._engine, request.subject)
         if verb == "resolvers":
             return await self._resolvers(key)
+        if verb in ("installation", "survey", "locked"):
+            return await starts.answer(self._engine, verb, request.subject, is_up=self._reached)
         if verb == "release":
             self._release(key)
         elif verb in ("intercept", "await"):
@@ -152,23 +158,21 @@ class DnsHelper:
             self._nursery.start_soon(close, self._open.pop(key).close)
 
     async def _describe(self) -> None:
-        reached = False
-
         async def tell(some: list[sandboxes.Sandbox]) -> None:
-            nonlocal reached
-            if not reached:
-                reached, self._sandboxes = True, sandboxes.Sandboxes()
+            if not self._reached:
+                self._reached, self._sandboxes = True, sandboxes.Sandboxes()
                 await self._send(EngineState())
             for each in some:
                 self._sandboxes.put(each)
                 await self._send(Described(each))
 
         while True:
-            reached, trouble = False, "Docker closed the connection"
+            trouble = "Docker closed the connection"
             try:
                 await sandboxes.follow(self._engine, tell)
             except* (*engine.UNANSWERED, trio.TooSlowError) as errors:
                 trouble = engine.why(errors.exceptions[0])
+            self._reached = False
             await self._send(EngineState(f"{self._engine}: {trouble}"))
             await trio.sleep(RETRY_S)
 

@@ -1,6 +1,6 @@
 """Docker's NetworkDriver calls.
 
-They are answered from this host's state and never call Docker, which is blocked waiting for the answer.
+They are answered from this host's state and never depend on Docker, which is blocked waiting for the answer.
 
 When a container starts, dockerd (20.10 to 29) calls CreateEndpoint, Join and ProgramExternalConnectivity, and
 later occasionally EndpointOperInfo. When it stops, dockerd calls RevokeExternalConnectivity, Leave (and moves
@@ -20,12 +20,13 @@ from meshd.dns.server import Resolver
 from meshd.docker import binding as docker
 from meshd.docker import protocol as cnm
 from meshd.docker.dnsproxies import SANDBOX_PREFIX, DnsProxies
+from meshd.docker.requesters import Requesters
 from meshd.endpoints import amend, reserved
 from meshd.endpoints.adoption import Adoption
 from meshd.endpoints.attach import attach
 from meshd.endpoints.detach import detach, detach_ahead, release_vanished
 from meshd.endpoints.interface import default_routes, routes_inside
-from meshd.endpoints.request import AttachRequest, check
+from meshd.endpoints.request import AttachRequest, Requester, check
 from meshd.errors import BadRequest, InUse, NotFound
 from meshd.http.body import convert, decode
 from meshd.model import UNKNOWN_NETNS, Endpoint, EndpointId, Item, Network, Subnet, text_id, text_ip, text_mac
@@ -128,7 +129,10 @@ async def create_endpoint(cluster: Cluster, ask: cnm.CreateEndpoint) -> cnm.Crea
     await _replace(cluster, network, ips, ask)
     owner = docker.owner(ask.NetworkID, ask.EndpointID)
     kept = await reserved.take(cluster, network, ips)
-    wanted = wanted._replace(owner=owner, reserved=kept, labels_pending=True)
+    requester = Requester(kept.requester if kept else None)
+    if not ips and not cluster.attachments.owned(owner):  # --ipam-driver null
+        requester = await cluster.part(Requesters).identify(network.id)
+    wanted = wanted._replace(owner=owner, reserved=kept, labels_pending=True, requester=requester)
     if kept is not None and kept.container and "name" not in (ask.Options or {}):
         wanted = wanted._replace(request=msgspec.structs.replace(wanted.request, name=kept.container))
     try:

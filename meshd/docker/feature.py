@@ -39,7 +39,7 @@ def _hooks(cluster: Cluster) -> Hooks:
     }
     jobs = [Job(sync.start_if_due), Job(names.describer.review), Job(names.review)]
     return Hooks(
-        parts=[names, names.proxies, sync],
+        parts=[names, names.proxies, names.requesters, sync],
         on_record=on_record,
         tasks=[names.run],
         jobs=jobs,

@@ -20,8 +20,9 @@ MESSAGE_MAX_BYTES = 1 << 17
 SOCKETS_MAX = 2  # per message
 
 Verb = Literal[
-    "ping", "intercept", "await", "listeners", "release", "udp", "tcp", "probe", "forwarders", "resolvers"
-]
+    "ping", "intercept", "await", "listeners", "release", "udp", "tcp", "probe", "forwarders", "resolvers",
+    "installation", "survey", "locked",
+]  # fmt: skip
 
 
 class Request(msgspec.Struct, frozen=True):

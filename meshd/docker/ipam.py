@@ -9,6 +9,7 @@ creates the network.
 """
 
 import ipaddress
+from functools import partial
 from typing import NamedTuple
 
 from meshd.addresses.per_family import who_has
@@ -16,6 +17,7 @@ from meshd.docker import binding
 from meshd.docker import protocol as cnm
 from meshd.docker.driver import own_options
 from meshd.docker.engine import NAME
+from meshd.docker.requesters import Requesters
 from meshd.endpoints import reserved
 from meshd.endpoints.detach import detach, release_vanished
 from meshd.endpoints.reclaim import gone
@@ -144,7 +146,9 @@ async def request_address(cluster: Cluster, ask: cnm.RequestAddress) -> dict[str
         want = None if wanted is None else wanted.packed
         if want is not None:
             await _give_up(cluster, item, want)
-        found = await reserved.reserve(cluster, item, pool.subnet, want, pool.range, _container_name(ask))
+        name = _container_name(ask)
+        identify = partial(cluster.part(Requesters).identify, item.id, name)
+        found = await reserved.reserve(cluster, item, pool.subnet, want, pool.range, name, identify)
         ip = next(ip for ip in found.allotted.ips if len(ip) * 8 == pool.subnet.max_prefixlen)
         given = ipaddress.ip_address(ip)
         # If the pool is full, the address is from another subnet of the network, whose prefix length may

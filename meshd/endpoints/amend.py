@@ -23,9 +23,21 @@ async def rename(cluster: Cluster, endpoint_id: EndpointId, name: str, aliases: 
 
 async def place(cluster: Cluster, endpoint_id: EndpointId, netns: str) -> None:
     """Record the namespace into which a local endpoint was moved. Raises Unavailable on a disk error."""
-    item = cluster.store.get(Kind.ATTACHMENT, endpoint_id)
-    if item is not None and isinstance(item.body, Attachment) and item.body.netns_path != netns:
-        await cluster.commit([following(cluster, item, msgspec.structs.replace(item.body, netns_path=netns))])
+    await attachment(cluster, endpoint_id, netns_path=netns)
+
+
+async def attachment(cluster: Cluster, endpoint_id: EndpointId, **fields: object) -> None:
+    """Change fields of a local endpoint's attachment, unless it is detached. Raises Unavailable (disk)."""
+    if (before := cluster.attachments.get(endpoint_id)) is None or _with(before, fields) == before:
+        return
+    async with cluster.locks.plugging(endpoint_id):
+        item = cluster.store.get(Kind.ATTACHMENT, endpoint_id)
+        if item is not None and isinstance(item.body, Attachment) and item.body.owner == before.owner:
+            await cluster.commit([following(cluster, item, _with(item.body, fields))])
+
+
+def _with(body: Attachment, fields: Mapping[str, object]) -> Attachment:
+    return msgspec.structs.replace(body, **fields)
 
 
 async def publish_ports(

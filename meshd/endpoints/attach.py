@@ -16,7 +16,7 @@ from typing import NamedTuple
 import structlog
 import trio
 
-from meshd.addresses import per_family, space
+from meshd.addresses import former, per_family, space
 from meshd.addresses.obtain import Recipient
 from meshd.endpoints import firstsync, hostaccess, inherited, lan, publish
 from meshd.endpoints.detach import release
@@ -138,17 +138,17 @@ async def _reserve(
     if facts.driver in LAN_DRIVERS:
         where = await until_recorded.enter_async_context(lan.place(cluster, network, mac))
         warnings += where.warnings
+    allot = partial(lan.claim, to, parent=where.parent) if where else partial(per_family.allot, to)
     if earlier is not None:
-        allotted = earlier.allotted
-    elif where is not None:
-        allotted = await lan.claim(to, ips, where.parent)
+        allotted, is_chosen = earlier.allotted, earlier.named
+    elif not ips and (recovered := await former.recover(to, wanted.requester.formers, allot)):
+        allotted, is_chosen = recovered, True
     else:
-        allotted = await per_family.allot(to, ips)
-    former = _former_id(cluster, network, allotted) if (earlier.named if earlier else ips) else None
-    if former is not None:
-        until_recorded.enter_context(cluster.locks.attaching(network.id, facts.name, former))
-        cluster.usage.hand(id_, former)
-        id_ = former
+        allotted, is_chosen = await allot(ips), bool(ips)
+    if is_chosen and (former_id := _former_id(cluster, network, allotted)) is not None:
+        until_recorded.enter_context(cluster.locks.attaching(network.id, facts.name, former_id))
+        cluster.usage.hand(id_, former_id)
+        id_ = former_id
     return _Reserved(id_, allotted, mac or names.endpoint_mac(id_), where, warnings)
 
 
@@ -169,8 +169,8 @@ def _check_mac(cluster: Cluster, network: Item, mac: bytes) -> None:
 def _former_id(tables: Tables, network: Item, allotted: Allotted) -> EndpointId | None:
     """Return the id of the last endpoint that had these addresses, or None if there is none to reuse.
 
-    An endpoint with a fixed address reuses that id, and so keeps its MAC when it moves. This matters because
-    other containers cache the MAC in their neighbour tables for up to a minute.
+    An endpoint with a fixed or former address reuses that id, and so keeps its MAC when it moves or restarts.
+    This matters because other containers cache the MAC in their neighbour tables for up to a minute.
     """
     kind = Kind.LOCAL_ENDPOINT if networks.is_local(network) else Kind.ENDPOINT
     where, index = filed(network.id, known_by(allotted))
@@ -216,6 +216,7 @@ def _described(cluster: Cluster, network: Item, wanted: CheckedRequest, reserved
         parent_index=where.parent.index if where else 0,
         allow=wanted.allow,
         cluster_search=request.cluster_search,
+        container=wanted.requester.container,
     )
     facts, warnings = networks.facts(network), reserved.warnings
     if where is not None:
@@ -303,7 +304,7 @@ def _records(cluster: Cluster, new: Attached) -> list[Item]:
     network = cluster.store.get(new.network.kind, new.network.id)
     if network is None or network.dead or (isinstance(network.body, Network) and network.body.removing):
         raise Conflict(f"network {networks.facts(new.network).name} was removed during the attach")
-    if (former := item_of(cluster, new.id)) is not None and not former.dead:
+    if (there := item_of(cluster, new.id)) is not None and not there.dead:
         where = cluster.host_name(cluster.endpoints[new.id].host)
         raise Conflict(f"{new.endpoint.name}'s address was attached on {where} in the meantime")
     endpoint = first_item(cluster, new.id, new.endpoint, local=networks.is_local(new.network))

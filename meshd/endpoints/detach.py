@@ -8,9 +8,11 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Se
 from contextlib import AsyncExitStack
 from functools import partial
 
+import msgspec
 import structlog
 import trio
 
+from meshd.addresses.former import FormerAddresses
 from meshd.config import TOMBSTONES_MIN
 from meshd.endpoints import lan
 from meshd.endpoints.kernel_errors import delete_link
@@ -91,7 +93,7 @@ async def _unplug(
         for id_ in sorted(plugged):
             await locks.enter_async_context(cluster.locks.plugging(id_))
         # While we waited for the locks, another task may have detached an endpoint, and even reused its id.
-        mine = {id_: at for id_, at in plugged.items() if cluster.attachments.get(id_) == at}
+        mine = {id_: at for id_, at in plugged.items() if _is_same(cluster.attachments.get(id_), at)}
         if not mine:
             return False
         gone = await release(cluster, [*mine])
@@ -105,6 +107,11 @@ async def _unplug(
         ):
             await lan.sweep(cluster)
     return gone
+
+
+def _is_same(now: Attachment | None, before: Attachment) -> bool:
+    """Return whether an attachment is unchanged, except that its container may have been identified."""
+    return now is not None and msgspec.structs.replace(now, container=before.container) == before
 
 
 async def detach_ahead(cluster: Cluster, endpoint_id: EndpointId) -> bool:
@@ -151,7 +158,8 @@ async def release(cluster: Cluster, endpoint_ids: Sequence[EndpointId]) -> bool:
     forget = [Key(Kind.ATTACHMENT, e) for e in endpoint_ids if e in cluster.attachments]
     if ended or forget:
         tombstones = [_tombstone(cluster, item) for item in ended]
-        await cluster.commit(tombstones, [*forget, *_old_local_tombstones(cluster)])
+        formers, replaced = cluster.part(FormerAddresses).remember(endpoint_ids)
+        await cluster.commit([*tombstones, *formers], [*forget, *replaced, *_old_local_tombstones(cluster)])
     # An endpoint that was rewritten while its tombstone was being committed needs another tombstone.
     while again := [item for old in ended if (item := own_item(cluster, old.id)) is not None]:
         await cluster.commit([_tombstone(cluster, item) for item in again])

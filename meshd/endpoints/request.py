@@ -4,14 +4,14 @@ CNI's ADD and Docker's CreateEndpoint are converted to the same request as the b
 """
 
 import re
-from collections.abc import Set
+from collections.abc import Sequence, Set
 from typing import Annotated, NamedTuple
 
 import msgspec
 
 from meshd.endpoints import publish
 from meshd.errors import BadRequest
-from meshd.model import Attachment, Endpoint, EndpointId, Item
+from meshd.model import Attachment, ContainerRef, Endpoint, EndpointId, FormerAddress, Item
 from meshd.plan.publish import Publication
 from meshd.runtime.locks import Reserved
 from meshd.state.labels import Labels, from_mapping
@@ -71,6 +71,13 @@ class AttachRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     labels: dict[str, str] = {}  # services and policies select endpoints by their labels
 
 
+class Requester(NamedTuple):
+    """The container for which a runtime requests an address."""
+
+    container: ContainerRef | None = None
+    formers: Sequence[FormerAddress] = ()  # the addresses that it should get if one is free, best first
+
+
 class CheckedRequest(NamedTuple):
     """A validated attach request, with details that only the daemon's internal callers supply."""
 
@@ -86,6 +93,7 @@ class CheckedRequest(NamedTuple):
     reserved: Reserved | None = None  # set if Docker has reserved the requested addresses beforehand
     labels: Labels = ()
     labels_pending: bool = False  # true until Docker has reported the container's own labels
+    requester: Requester = Requester()
 
 
 class Attached(NamedTuple):

@@ -5,19 +5,21 @@ that address. Reservations are kept in memory, and expire after RESERVED_S if no
 """
 
 import ipaddress
-from collections.abc import Collection
+from collections.abc import Awaitable, Callable, Collection
 
 import msgspec
 
-from meshd.addresses import per_family, space
+from meshd.addresses import former, per_family, space
 from meshd.addresses.obtain import Recipient
 from meshd.endpoints import lan
 from meshd.endpoints.records import fresh_endpoint_id
+from meshd.endpoints.request import Requester
 from meshd.model import EndpointId, Item, NetworkId
 from meshd.networks import networks
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.locks import Reserved
 from meshd.state.addresses.layout import Layout, Prefix
+from meshd.state.addresses.singles import Allotted
 from meshd.state.networks.lan import LAN_DRIVERS, parent_of
 
 RESERVED_S = 60.0
@@ -31,11 +33,13 @@ async def reserve(
     want: bytes | None,
     within: Prefix | None = None,
     container: str = "",
+    identify: Callable[[], Awaitable[Requester]] | None = None,
 ) -> Reserved:
     """Reserve an address of the subnet's family.
 
-    The address is ``want`` if given, else any in ``within``, else any in the subnet or, if that is full, in
-    the network's other subnets. ``container`` is the container's name, if known.
+    The address is ``want`` if given, else a former address of the container that ``identify`` returns, else
+    any in ``within``, else any in the subnet or, if that is full, in the network's other subnets.
+    ``container`` is the container's name, if known.
 
     Docker asks for an endpoint's IPv4 and IPv6 addresses in separate calls. The first call reserves both, and
     the second returns that reservation. Raises the same errors as attach.
@@ -47,23 +51,33 @@ async def reserve(
         return both
     facts = networks.facts(network)
     networks.check_takes_endpoints(cluster, facts)
-    wanted = () if want is None else (want,)
+    requester = await identify() if identify is not None and want is None else Requester()
     to = Recipient(cluster, network, _first(Layout.of(network), subnet), fresh_endpoint_id(cluster))
-    with cluster.locks.attaching(network.id, facts.name, to.endpoint):
+
+    async def allot(wanted: tuple[bytes, ...]) -> Allotted:
         if facts.driver in LAN_DRIVERS:
             async with lan.place(cluster, network, None) as where:
-                allotted = await lan.claim(to, wanted, where.parent, alone=True)
-        elif within is not None and want is None:
-            allotted = await per_family.allot_within(to, within)
-        else:
-            allotted = await per_family.allot(to, wanted, alone=True)
+                return await lan.claim(to, wanted, where.parent, alone=True)
+        if within is not None and not wanted:
+            return await per_family.allot_within(to, within)
+        return await per_family.allot(to, wanted, alone=True)
+
+    formers = [each for each in requester.formers if _fits(each.ips, subnet, within)]
+    with cluster.locks.attaching(network.id, facts.name, to.endpoint):
+        recovered = await former.recover(to, formers, allot)
+        allotted = recovered or await allot(() if want is None else (want,))
     until, families = cluster.now() + RESERVED_S, frozenset((subnet.version,))
-    made = Reserved(
-        network.id, to.endpoint, allotted, until, families, named=want is not None, container=container
-    )
+    named = want is not None or recovered is not None
+    made = Reserved(network.id, to.endpoint, allotted, until, families, named, container, requester.container)
     cluster.locks.reserved[to.endpoint] = made
     space.fetch_ahead(cluster, network)
     return made
+
+
+def _fits(ips: Collection[bytes], subnet: Prefix, within: Prefix | None) -> bool:
+    """Return whether one of ``ips`` can answer a request for an address of the subnet's family."""
+    addresses = map(ipaddress.ip_address, ips)
+    return any(ip.version == subnet.version and (within is None or ip in within) for ip in addresses)
 
 
 def _first(layout: Layout, subnet: Prefix) -> Layout:

@@ -12,7 +12,7 @@ import msgspec
 import trio
 
 from meshd.errors import Conflict, InUse
-from meshd.model import EndpointId, NetworkId
+from meshd.model import ContainerRef, EndpointId, NetworkId
 from meshd.plan.publish import PortIndex
 from meshd.state.addresses.singles import Allotted
 
@@ -26,8 +26,9 @@ class Reserved(msgspec.Struct, frozen=True):
     until: float  # when the reservation expires, in monotonic seconds
     # The IP versions for which the container runtime has already been given its address.
     families: frozenset[int]
-    named: bool = False  # the container runtime asked for a specific address
+    named: bool = False  # the container runtime asked for a specific address, or the container had it before
     container: str = ""  # the container's name, if the runtime sent it with the address request
+    requester: ContainerRef | None = None  # the container that the request is believed to be for
 
 
 class KeyedLock:

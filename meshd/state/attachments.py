@@ -2,7 +2,7 @@
 
 from collections.abc import Hashable, Set
 
-from meshd.model import HOST_NETNS, UNKNOWN_NETNS, Attachment, EndpointId
+from meshd.model import HOST_NETNS, UNKNOWN_NETNS, Attachment, ContainerRef, EndpointId
 from meshd.state.indexed import IndexedDict
 
 Place = tuple[int, str]
@@ -43,6 +43,10 @@ class AttachmentIndex(IndexedDict[EndpointId, Attachment]):
         """Return the endpoints that a container runtime knows as ``owner`` (Attachment.owner; not empty)."""
         return self._under(("owner", owner))
 
+    def of_container(self, container: ContainerRef) -> Set[EndpointId]:
+        """Return the endpoints of the container with this runtime and id."""
+        return self._under(("container", container.runtime, container.id))
+
     def on(self, parent: str) -> Set[EndpointId]:
         """Return the macvlan and ipvlan endpoints on a parent interface ("" for an unknown parent)."""
         return self._under(("parent", parent))
@@ -60,6 +64,8 @@ class AttachmentIndex(IndexedDict[EndpointId, Attachment]):
         labels: list[Hashable] = [(value.boot_id, place), ("device", value.host_if)]
         if value.owner:
             labels.append(("owner", value.owner))
+        if value.container is not None and value.container.id:
+            labels.append(("container", value.container.runtime, value.container.id))
         # A macvlan or ipvlan device, which unlike a veth pair has no second end.
         if value.host_if == value.peer_if:
             labels.append(("parent", value.parent))

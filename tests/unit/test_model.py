@@ -26,6 +26,7 @@ def fields():
         *model.Extensible.__subclasses__(),
         model.Subnet,
         model.BridgePort,
+        model.ContainerRef,
         messages.View,
         messages.Stamp,
         *messages.MESSAGE_TYPES,

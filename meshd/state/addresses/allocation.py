@@ -29,6 +29,8 @@ from meshd.state.addresses.usage import NetworkUse, Usage
 
 LOW_WATER = 0.25  # prefetch a block when less than this fraction of the host's own addresses is free
 
+KEPT_SHARE = 0.25  # the most of a network that all hosts together keep for their stopped containers
+
 OWNERS_NAMED = 3  # the most owners that an error message names
 
 
@@ -100,7 +102,10 @@ def choose(
     1. the lowest index that was never used;
     2. the index that has been free the longest, if that is at least COOLDOWN_S;
     3. if no owner is left to ask, the index that has been free the longest, however briefly;
-    4. an index in a block inherited from a forgotten host, whose containers may still be using it.
+    4. an index that is kept for a stopped container, starting with the container that stopped first;
+    5. an index in a block inherited from a forgotten host, whose containers may still be using it.
+
+    A host that keeps more than its part of KEPT_SHARE takes a kept index rather than ask for a block.
 
     ``tried`` holds the hosts not to ask, because they are down or have already refused. If it includes
     ``me``, blocks whose grant is not confirmed yet (confirm.py) are skipped instead of waited for.
@@ -128,11 +133,16 @@ def choose(
     if waiting and me not in tried:
         raise Unconfirmed(f"space of network {space.name}", [block.grant for block in waiting])
     others = [holding for holding in holdings(space, book, usage) if holding.owner != me]
+    kept = _kept(space, owned, use)
+    is_hoarding = len(kept) * (len(others) + 1) > KEPT_SHARE * (space.auto[1] - space.auto[0])
+    if is_hoarding and not use.cooling(kept[0], now):
+        return kept[0]
     askable = [holding.owner for holding in others if holding.free and holding.owner not in tried]
     if askable:
         what = f"this host has no free address in network {space.name}"
         raise NeedBlock(what, askable, size=space.size)
-    for last in (cooled, _never_used(space, valid, use), _least_recently_released(space, valid, use)):
+    inherited = (_never_used(space, valid, use), _least_recently_released(space, valid, use))
+    for last in (cooled, *kept[:1], *inherited, *_kept(space, valid, use)[:1]):
         if last is not None:
             return last
     raise _exhausted(space, book, [holding for holding in others if holding.free], name_of)
@@ -207,7 +217,8 @@ def _never_used(space: IndexSpace, owned: list[Block], use: NetworkUse) -> int |
     """
     for block in sorted(owned, key=lambda block: (-block.depth, block.start)):
         for index in range(*space.auto_part(block.start, block.end)):
-            if index not in use.holders and index not in use.released and _choosable(space, index):
+            is_new = index not in use.holders and index not in use.released and index not in use.kept
+            if is_new and _choosable(space, index):
                 return index
     return None
 
@@ -223,10 +234,24 @@ def _least_recently_released(space: IndexSpace, owned: list[Block], use: Network
         (at, index)
         for index, at in use.released.items()
         if index not in use.holders
+        and index not in use.kept
         and _choosable(space, index)
         and any(start <= index < end for start, end in parts)
     )
     return min(free, default=(0.0, None))[1]
+
+
+def _kept(space: IndexSpace, owned: list[Block], use: NetworkUse) -> list[int]:
+    """List the free indices in ``owned`` that are kept for stopped containers, oldest release first."""
+    parts = [space.auto_part(block.start, block.end) for block in owned]
+    free = (
+        index
+        for index in use.kept
+        if index not in use.holders
+        and _choosable(space, index)
+        and any(start <= index < end for start, end in parts)
+    )
+    return sorted(free, key=lambda index: max(use.kept[index]))
 
 
 def _back(name: str) -> str:

@@ -20,7 +20,7 @@ from meshd.http.exchange import Request
 from meshd.kernel.devices import inside
 from meshd.kernel.devices.links import PeerSpec
 from meshd.kernel.host.sockets import Listener
-from meshd.model import Kind
+from meshd.model import Key, Kind
 from meshd.networks import networks
 from meshd.plan.firewall import link_local
 from meshd.state.networks.request import NetworkRequest
@@ -126,7 +126,7 @@ async def test_a_container_that_comes_back_in_another_namespace_is_attached_anew
     runtime.cookie = 8
     after = await runtime.call("ADD")
     assert len(mine(host)) == 1
-    assert before["ips"] != after["ips"]  # the address rests
+    assert before["ips"] == after["ips"]
     assert [a.netns_cookie for a in host.attachments.values()] == [8]
 
 
@@ -640,7 +640,8 @@ async def test_an_endpoint_that_is_not_what_the_container_has_is_detached_first(
     else:
         runtime.link = link_answer(b"\2other")
     (tag, _), *_ = await runtime.raw("ADD", configured())
-    assert (former in host.attachments, tag) == (False, b"a" if change == "interface" else b"h")
+    assert any(Key(Kind.ATTACHMENT, former) in batch for batch in host.disk.batches)
+    assert tag == (b"a" if change == "interface" else b"h")
 
 
 async def test_an_interface_is_looked_at_again_only_once_its_detach_has_ended(host, runtime):

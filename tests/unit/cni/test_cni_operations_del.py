@@ -71,7 +71,7 @@ async def test_a_del_answers_before_the_link_is_gone_and_the_place_stays_taken_u
         await trio.testing.wait_all_tasks_blocked()
         assert added == []
         may_go.set()
-    assert attachment.host_if not in host.kernel.links
+    assert [*host.kernel.links] == [each.host_if for each in host.attachments.values()]
     assert len(mine(host)) == 1
 
 

@@ -576,7 +576,7 @@ async def test_a_full_subnet_is_followed_by_the_networks_next_with_its_gateway_a
     got = await engine.well("IpamDriver.RequestPool", second)
     assert got["Data"] == {"com.docker.network.gateway": "10.2.0.1/24"}
     given = await engine.well("IpamDriver.RequestAddress", {"PoolID": got["PoolID"]})
-    assert given["Address"] == "10.2.0.3/24"  # .2 rests
+    assert given["Address"] == "10.2.0.2/24"
 
 
 @pytest.mark.parametrize("pool", ["", "x", "||", "zz|10.1.0.0/20|", "|10.1.0.0/20|x", "|10.1.0.5/20|"])

@@ -49,10 +49,12 @@ from meshd.model import (
     Bridge,
     BridgePort,
     Confirmed,
+    ContainerRef,
     DnsRecord,
     DockerNetwork,
     Endpoint,
     Forgotten,
+    FormerAddress,
     Grant,
     HostFacts,
     Invitation,
@@ -93,6 +95,7 @@ ENDPOINT = Endpoint(
 )
 GRANT = Grant(NET, 2048, 1024, B, A, b"\xf0" * 16)
 ROLL = Roll(END, SESSION, A, B + b"\xaa" * 24, b"\xab" * 12, b"\xa4" * 64)
+CONTAINER = ContainerRef("docker", "c0ffee" * 10, "web", True, True)
 RULE = Rule(NET, "app=web", "db", ("5432/tcp", "53/udp"), b"\xa9" * 96)
 ISOLATION = Isolation(NET, "app=db", True, True, ((B, 2),), b"\xa9" * 96)
 
@@ -219,6 +222,12 @@ LOCAL_ITEMS: dict[str, Item] = {
     "local-isolation-removed": Item(Kind.LOCAL_ISOLATION, B, Version(0, 1, A), ISOLATION, dead=True),
     "noticed": Item(Kind.NOTICED, B, Version(0, 7, A), Noticed(7)),
     "unchecked": Item(Kind.UNCHECKED, A, Version(0, 1, A), Unchecked((B,))),
+    "former-address": Item(
+        Kind.FORMER_ADDRESS, B, Version(3, 0, A), FormerAddress(NET, 5, (V4,), CONTAINER, "eth", 3)
+    ),
+    "attachment-container": Item(
+        Kind.ATTACHMENT, A, Version(1, 0, A), Attachment("boot", 7, "", "eth0", "mh1", "mp1", container=CONTAINER)
+    ),
     "takeover": Item(Kind.TAKEOVER, b"\xf1" * 16, Version(0, 0, A), Takeover(B)),
     "local-network": Item(Kind.LOCAL_NETWORK, NET, Version(0, 1, A), NETWORK),
     "local-network-removed": Item(Kind.LOCAL_NETWORK, B, Version(0, 2, A), Removed("red"), dead=True),

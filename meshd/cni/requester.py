@@ -1,0 +1,30 @@
+"""Recognises a container that a CNI runtime has started before, so that it gets its former address."""
+
+from collections.abc import Mapping
+
+from meshd.addresses.former import FormerAddresses
+from meshd.cni.config import AddRequest
+from meshd.cni.names import fitted
+from meshd.endpoints.request import Requester
+from meshd.model import ContainerRef
+from meshd.networks import networks
+from meshd.runtime.cluster import Cluster
+
+
+def requester(cluster: Cluster, asked: AddRequest, args: Mapping[str, str], container_id: str) -> Requester:
+    """Identify the container of an ADD. ``args`` is CNI_ARGS. Raises NotFound if the network is unknown.
+
+    A Kubernetes pod is known by its UID, because each of its sandboxes has a new container id. Only podman
+    keeps stopped containers as a rule, and only its names are unique on a host.
+    """
+    request = asked.request
+    is_podman = asked.netavark is not None or asked.is_podman_4
+    container = ContainerRef(
+        runtime="cni",
+        id=fitted(args.get("K8S_POD_UID") or container_id),
+        name=(request.name or "") if is_podman else "",
+        restartable=is_podman,
+        automatic=not request.ips,
+    )
+    network = networks.resolve(cluster, request.network)
+    return Requester(container, cluster.part(FormerAddresses).of(network.id, container, request.ifname))
