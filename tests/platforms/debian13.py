@@ -20,7 +20,7 @@ PYTHON_VERSION = "3.13"
 INSIDE = Path("/srv/meshd")
 """Where the checkout is inside the root folder."""
 
-PACKAGES = ("mount", "wireguard-go", "wireguard-tools", "busybox-static")
+PACKAGES = ("mount", "wireguard-go", "wireguard-tools", "busybox-static", "prometheus")
 """mount is for debian13-enter. Tests need the others, which ``make test`` installs with large container runtimes."""
 
 SETUP = ".ci/setup || { dpkg --configure --pending; apt-get install --yes --fix-broken; .ci/setup; }"
