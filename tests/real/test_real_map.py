@@ -240,6 +240,29 @@ def test_services_show_their_backends_and_those_that_are_out_come_first(
     assert "web1 on h2: it was drained" in window.ask("byId('found').innerText")
 
 
+def test_containers_are_grouped_by_compose_project_and_service(window: Browser, tmp_path: Path) -> None:
+    told = documents(2, 7)
+    endpoints = told["records"]["endpoints"]
+    places = ("shop web", "shop web", "shop web", "blog web", "shop web True", "shop db")
+    for endpoint, place in zip(endpoints, places, strict=False):
+        keys = (f"com.docker.compose.{key}" for key in ("project", "service", "oneoff"))
+        endpoint["labels"] = dict(zip(keys, place.split(), strict=False))
+    endpoints.append(endpoints[0] | {"id": "e" * 32})  # a second interface of the same container
+    endpoints[1]["readiness_reason"] = "it was drained"
+    show(window, tmp_path, told)
+    assert window.ask("byId('project-rows').innerText.trim().split('\\n').map(each => each.trim())") == [
+        "blog\tweb\t1\th2\tblue",
+        "shop\tdb\t1\th2\tblue",
+        "shop\tweb\t3, 1 not ready\th1 \u00d72, h2\tblue",
+        "shop\tweb (one-off)\t1\th1\tblue",
+    ]
+    tile = window.ask("byId('hosts').children[0].innerText").splitlines()
+    assert tile[2:] == ["shop: web \u00d72, web (one-off)", "blue web6"]
+    window.press("/")
+    window.type("blog")
+    assert window.ask("byId('project-rows').children.length") == 1
+
+
 def test_allowed_and_denied_flows_are_drawn_with_the_command_that_allows_them(
     window: Browser, tmp_path: Path
 ) -> None:

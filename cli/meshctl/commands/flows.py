@@ -11,6 +11,7 @@ FLOWS_MAX = 30  # maximum number of flows drawn for one network
 PORTS_MAX = 4  # maximum number of ports listed for one flow
 # The sort order of flows. Only the first FLOWS_MAX are drawn, so allowed flows are the first to be omitted.
 VERDICTS = ("dropped", "audit", "allowed")
+COMPOSE_LABELS = ("com.docker.compose.project", "com.docker.compose.service")
 
 
 def fetch(client: Client) -> dict[str, Any]:
@@ -40,7 +41,7 @@ def grouped(entries: list[Record], denied: list[Record], services: Iterable[Reco
     flows: dict[tuple[str, str, str, str], Record] = {}
 
     def add(network: str, ends: Iterable[str], verdict: str, ports: list[str]) -> Record:
-        source, destination = (names.get((network, end), end.removeprefix("name:")) for end in ends)
+        source, destination = (names.get((network, end)) or _short(end) for end in ends)
         flow = flows.setdefault(
             (network, source, destination, verdict),
             {"from": source, "to": destination, "verdict": verdict, "ports": {}, "packets": 0, "remedy": ""},
@@ -56,7 +57,7 @@ def grouped(entries: list[Record], denied: list[Record], services: Iterable[Reco
                 entry["network"], {"name": entry["network"], "isolated": [], "flows": []}
             )
             network["isolated"].append(
-                f"{entry['select']} ({entry['direction']}{', audit' * entry['audit']})"
+                f"{_short(entry['select'])} ({entry['direction']}{', audit' * entry['audit']})"
             )
     for each in denied:
         ends = each["from_selector"] or each["from"], each["to_selector"] or each["to"]
@@ -72,3 +73,11 @@ def grouped(entries: list[Record], denied: list[Record], services: Iterable[Reco
         {**network, "flows": network["flows"][:FLOWS_MAX], "total": len(network["flows"])}
         for network in networks.values()
     ]
+
+
+def _short(selector: str) -> str:
+    """Shorten a selector for the diagram. Compose's labels become PROJECT/SERVICE, with * for any."""
+    labels = dict(each.partition("=")[::2] for each in selector.split(","))
+    if "=" in selector and labels.keys() <= {*COMPOSE_LABELS}:
+        return "/".join(labels.get(key, "*") for key in COMPOSE_LABELS)
+    return selector.removeprefix("name:")
