@@ -299,6 +299,9 @@ class Endpoint(Extensible, frozen=True, array_like=True, gc=False):
     passing: Annotated[tuple[Name, ...], msgspec.Meta(max_length=1024)] = ()
     failing: Annotated[tuple[Name, ...], msgspec.Meta(max_length=1024)] = ()
     draining: bool = False  # the endpoint keeps its connections, but services send it no new ones
+    # The service that the container's label declares on this network (services/labelspec.py): "" for none,
+    # and "?" if the label is invalid. None if it was not read, as by other runtimes and earlier versions.
+    declares: Annotated[str, msgspec.Meta(max_length=4096)] | None = None
 
 
 class Released(Extensible, frozen=True, array_like=True, gc=False):
@@ -429,7 +432,7 @@ class Service(Extensible, frozen=True, array_like=True, gc=False):
     # Service port and backend port, as in "80:8000/tcp".
     ports: Annotated[tuple[Short, ...], msgspec.Meta(max_length=256)] = ()
     # The labels that an endpoint must have to be a backend. If empty, the backends are the endpoints whose
-    # name or alias is the service's name.
+    # name or alias is the service's name or, if ``label`` is set, whose containers declare the service.
     selector: Annotated[tuple[Short, ...], msgspec.Meta(max_length=64)] = ()
     # Host port and service port, as in "8080:80/tcp".
     published: Annotated[tuple[Short, ...], msgspec.Meta(max_length=256)] = ()
@@ -438,6 +441,11 @@ class Service(Extensible, frozen=True, array_like=True, gc=False):
     proof: Proof = b""
     # The host names under which Traefik serves the service (feeds/traefik.py), sorted and in lower case.
     https: Annotated[tuple[Short, ...], msgspec.Meta(max_length=256)] = ()
+    # Set if a container's label created the service: the label that was last applied (services/declared.py).
+    label: Annotated[str, msgspec.Meta(max_length=4096)] = ""
+    owner: Annotated[str, msgspec.Meta(max_length=512)] = ""  # PROJECT/SERVICE, if that label is from Compose
+    # True if an operator created the service. Earlier meshd versions set neither this nor ``label``.
+    manual: bool = False
 
 
 class Rule(Extensible, frozen=True, array_like=True, gc=False):

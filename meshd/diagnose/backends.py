@@ -7,7 +7,7 @@ from meshd.diagnose import trace
 from meshd.diagnose.facts import Step
 from meshd.model import Service
 from meshd.runtime.cluster import Cluster
-from meshd.services import spec
+from meshd.services import labelspec, spec
 from meshd.state import labels
 from meshd.state.names import names_of
 
@@ -16,13 +16,15 @@ def missing(cluster: Cluster, service: Service, symptom: str) -> Step:
     """Report that a service selects no endpoint, and name one that it misses only by a typing error."""
     network = cluster.networks.shown(service.network)
     wanted = f"the labels {','.join(service.selector)}" if service.selector else "its name or alias"
+    by_label = bool(service.label) and not service.selector
+    wanted = f"a label {labelspec.LABEL} that declares {service.name}" if by_label else wanted
     what = f"{symptom}: no endpoint on {network} has {wanted}"
     listing = shell.meshctl("endpoint", "ls", "-o", "wide", "--network", network)
     remedy = f"start a backend that has {wanted}; to list the endpoints: {listing}"
     endpoints = [cluster.endpoints[id_] for id_ in sorted(cluster.endpoints.on(service.network))]
     if service.selector and any(each.ifname == labels.DOCKER_IFNAME for each in endpoints):
         remedy = f"Docker labels need a prefix, as in {labels.docker_options(service.selector)}; {remedy}"
-    for endpoint in endpoints:
+    for endpoint in () if by_label else endpoints:
         present = endpoint.labels if service.selector else [*names_of(endpoint)]
         if similar := labels.mistyped(service.selector or [service.name], present):
             what += f", but {endpoint.name} has {'' if service.selector else 'the name '}{','.join(similar)}"

@@ -6,8 +6,8 @@ from typing import NamedTuple
 from meshd.docker.engine import COMPOSE_LABELS, COMPOSE_ONE_OFF, COMPOSE_SERVICE, LABEL_PREFIX
 from meshd.errors import BadRequest
 from meshd.model import EndpointId, Network
-from meshd.services import declared
-from meshd.services.declared import Declaration
+from meshd.services import labelspec
+from meshd.services.labelspec import Declaration
 from meshd.state import labels
 
 
@@ -17,6 +17,7 @@ class LabelEffects(NamedTuple):
     labels: dict[str, str]  # the labels to set on all of the container's endpoints
     services: dict[EndpointId, Declaration]
     problems: list[str]  # a message for each label that has no effect
+    invalid: bool  # whether the service label is among those
 
 
 def interpret(given: Mapping[str, str], networks: Mapping[EndpointId, Network]) -> LabelEffects:
@@ -29,20 +30,23 @@ def interpret(given: Mapping[str, str], networks: Mapping[EndpointId, Network]) 
     compose |= {COMPOSE_ONE_OFF: "True"} if one_off else {}
     valid, problems = labels.split_invalid(labels.with_prefix(given, labels.CONTAINER_PREFIX) | compose)
     problems += [
-        f"label {key[:80]!r} is unknown; meshd reads {declared.LABEL} and {labels.CONTAINER_PREFIX}KEY"
+        f"label {key[:80]!r} is unknown; meshd reads {labelspec.LABEL} and {labels.CONTAINER_PREFIX}KEY"
         for key in given
         if key.startswith(LABEL_PREFIX)
-        and key != declared.LABEL
+        and key != labelspec.LABEL
         and not key.startswith(labels.CONTAINER_PREFIX)
     ]
-    services = {}
+    services, invalid = {}, False
     # Skip containers of `docker compose run`: they have the service's labels, but run another command.
-    if declared.LABEL in given and not one_off:
+    if labelspec.LABEL in given and not one_off:
         try:
-            services = _place(declared.parse(given[declared.LABEL], given.get(COMPOSE_SERVICE, "")), networks)
+            services = _place(
+                labelspec.parse(given[labelspec.LABEL], given.get(COMPOSE_SERVICE, "")), networks
+            )
         except BadRequest as error:
-            problems.append(f"label {declared.LABEL}: {error.what} ({error.hint})")
-    return LabelEffects(valid, services, problems)
+            problems.append(f"label {labelspec.LABEL}: {error.what} ({error.hint})")
+            invalid = True
+    return LabelEffects(valid, services, problems, invalid)
 
 
 def _place(declaration: Declaration, networks: Mapping[EndpointId, Network]) -> dict[EndpointId, Declaration]:

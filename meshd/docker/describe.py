@@ -15,7 +15,8 @@ from meshd.errors import BadRequest, MeshdError
 from meshd.model import Attachment, Endpoint, EndpointId, text_mac
 from meshd.plan.recovered import is_recovered
 from meshd.runtime.cluster import Cluster
-from meshd.services.declared import Declared
+from meshd.services import labelspec
+from meshd.services.table import declared_name
 from meshd.state import labels
 from meshd.state.labels import Labels
 from meshd.state.readiness import Health
@@ -65,16 +66,13 @@ class Describer:
             except BadRequest as error:
                 merged, problems = None, [error.what, *problems]
             service = meaning.services.get(id_)
+            declares = labelspec.INVALID if meaning.invalid else ""
+            declares = labelspec.text(service.name, service.settings) if service else declares
             known = None if container.labels is None else merged
             try:
-                await amend.update(
-                    cluster, id_, partial(_updated, called, known, service.name if service else "")
-                )
+                await amend.update(cluster, id_, partial(_updated, called, known, declares))
             except MeshdError as error:
                 log.info("could not name the container's endpoint", container=called.name, error=error.what)
-                continue
-            if service is not None and called.health != Health.STOPPING:
-                cluster.part(Declared).declare(id_, service)
         # A problem can end while the container runs, for example when it is connected to another network.
         self._problems = {id_: text for id_, text in self._problems.items() if id_ not in found}
         if problems:
@@ -107,12 +105,14 @@ class Describer:
         return by_mac[0] if len(by_mac) == 1 else None
 
 
-def _updated(called: ContainerFacts, known: Labels | None, service: str, endpoint: Endpoint) -> Endpoint:
+def _updated(called: ContainerFacts, known: Labels | None, declares: str, endpoint: Endpoint) -> Endpoint:
     """Return a copy of ``endpoint`` with the name, aliases and health that Docker reports in ``called``.
 
-    ``known`` replaces the labels unless it is None. The name of the container's ``service`` becomes an alias.
+    ``known`` replaces the labels unless it is None. The service that it ``declares`` becomes an alias.
     """
-    name = called.name or endpoint.name
+    if called.labels is not None:
+        endpoint = msgspec.structs.replace(endpoint, declares=declares)
+    name, service = called.name or endpoint.name, declared_name(endpoint)
     aliases = dict.fromkeys((service, *called.aliases)) if service not in ("", name) else called.aliases
     return msgspec.structs.replace(
         endpoint,

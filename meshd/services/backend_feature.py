@@ -11,23 +11,31 @@ from meshd.runtime.cluster import Cluster
 from meshd.runtime.hooks import Hooks, Job
 from meshd.services import drain, health
 from meshd.services.checker import Checker
+from meshd.services.declarations import Declarations
 from meshd.services.declared import Declared
 from meshd.services.dnsnames import DnsNames
 from meshd.services.monitor import Monitor
+from meshd.services.projects import Projects
 from meshd.services.table import ServiceTable
 from meshd.state.store import Change
 
-DECLARED_AGAIN_S = 5.0  # retry interval for creating a service that a container's label declares
+DECLARED_AGAIN_S = 5.0  # interval for restoring declared services, and for retrying labels that failed
 
 
 def _hooks(cluster: Cluster) -> Hooks:
     table, resolver = cluster.part(ServiceTable), cluster.part(Resolver)
     checker = Checker(cluster, partial(health.checks_of, table))
-    monitor, declared = Monitor(cluster, table), Declared(cluster, table)
+    monitor, projects, declarations = Monitor(cluster, table), Projects(cluster, table), Declarations(table)
+    declared = Declared(cluster, table, declarations)
     resolver.use_services(DnsNames(table))
     table.listeners.append(lambda _: resolver.forget())
 
+    def index_endpoint(change: Change) -> None:
+        declarations.index(change)
+        projects.index(change)
+
     def endpoint_changed(change: Change) -> None:
+        declared.endpoint_changed(change)
         checker.review(change.key.id)
         monitor.endpoint_changed(change)
 
@@ -41,7 +49,8 @@ def _hooks(cluster: Cluster) -> Hooks:
         checker.review_network(change.key.id)
 
     return Hooks(
-        parts=[checker, monitor, declared],
+        parts=[checker, monitor, declarations, declared, projects],
+        index={Kind.ENDPOINT: index_endpoint, Kind.LOCAL_ENDPOINT: index_endpoint},
         on_record={
             Kind.ENDPOINT: endpoint_changed,
             Kind.LOCAL_ENDPOINT: endpoint_changed,
@@ -50,7 +59,7 @@ def _hooks(cluster: Cluster) -> Hooks:
             Kind.NETWORK: network_changed,
         },
         tasks=[checker.run, monitor.run],
-        jobs=[Job(declared.apply, every_s=DECLARED_AGAIN_S)],
+        jobs=[Job(declared.apply, every_s=DECLARED_AGAIN_S), Job(projects.review)],
         queries={
             drain.DRAIN: partial(drain.answer_drain, cluster),
             drain.CONNECTIONS: partial(drain.answer_connections, cluster),

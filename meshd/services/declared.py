@@ -1,128 +1,217 @@
-"""Creates the services that containers declare in a label, such as "web 80:8000 publish=8080:80".
+"""Keeps the services that containers declare in a label (labelspec.py) as the label says.
 
-A declaration only creates a missing service. It never changes one, because during a rolling update the old
-and the new containers would overwrite each other's settings.
+Each endpoint's record holds its container's declaration, so all hosts can compare the declarations and report
+a problem. Only the hosts that run one of the containers write the service's record.
+
+A service follows the label only while all of its containers agree. Otherwise the old and the new containers
+of a rolling update would overwrite each other's settings. Containers on failed hosts count too: they may
+still be running, and the two sides of a partition must not decide differently.
 """
 
-import re
-from typing import NamedTuple
+from collections.abc import Iterable, Sequence
+
+import trio
 
 from meshd import shell
 from meshd.alarms import Alarm, AlarmKind
-from meshd.errors import BadRequest, MeshdError
-from meshd.model import EndpointId, NetworkId, Service, text_id
+from meshd.errors import BadRequest, Conflict, MeshdError
+from meshd.model import Endpoint, Service, text_first, text_id
 from meshd.runtime.cluster import Cluster
-from meshd.services import manage, spec
+from meshd.services import hostports, labelspec, manage, records, spec
+from meshd.services.declarations import Declarations, is_running, owner_of
+from meshd.services.labelspec import LABEL
+from meshd.services.records import Source
 from meshd.services.spec import ServiceRequest, Settings
-from meshd.services.table import ServiceTable
+from meshd.services.table import ServiceId, ServiceTable, declared_name
 from meshd.services.trust import state_is_current
+from meshd.state import labels
+from meshd.state.store import Change
 
-LABEL = "meshd.service"
-FORM = (
-    "[NAME] PORT[:BACKEND_PORT]... [publish=HOST_PORT:PORT] [https=HOST_NAME] [check=CHECK] [affinity] "
-    "[network=NETWORK]"
-)
 NOT_APPLIED = AlarmKind("service-label", check="names")
-
-_PORT = re.compile(r"[0-9]+([:/].*)?")
-
-
-class Declaration(NamedTuple):
-    """A parsed service label."""
-
-    name: str
-    settings: Settings
-    network: str  # the network to create the service on; "" for every meshd network of the container
-
-
-def parse(text: str, default_name: str) -> Declaration:
-    """Parse a container's service label. Raises BadRequest.
-
-    If the label gives no service name, ``default_name`` is used.
-    """
-    words, name = text.split(), default_name
-    if words and not _PORT.fullmatch(words[0]) and "=" not in words[0] and words[0] != "affinity":
-        name = words.pop(0)
-    ports, options = [], dict[str, list[str]](publish=[], https=[], check=[], network=[])
-    for word in words:
-        key, _, value = word.partition("=")
-        if _PORT.fullmatch(word):
-            ports.append(word)
-        elif value and key in options and (key in ("publish", "https") or not options[key]):
-            options[key].append(value)
-        elif word != "affinity":
-            raise BadRequest(f"{word[:80]!r} is unknown or repeated", f"write {FORM}")
-    if not name or not ports:
-        raise BadRequest(f"it names no {'port' if name else 'service'}", f"write {FORM}")
-    wanted = Settings(
-        tuple(ports), (), tuple(options["publish"]), "".join(options["check"]), "affinity" in words
-    )._replace(https=tuple(options["https"]))
-    return Declaration(spec.parse_name(name), spec.parse_settings(wanted), "".join(options["network"]))
+NAMED_MAX = 3  # limit on the labels or services that the alarm lists
+# The hint of an error from manage.py is meant for `meshctl service`, and may name its flags.
+RETRYING = "remove the cause (meshd keeps trying), or correct the label and recreate the container"
 
 
 class Declared:
-    """Creates the services that local containers declare in a label, and retries those that failed."""
+    """Creates, updates and removes declared services, and reports labels that are not in effect."""
 
-    def __init__(self, cluster: Cluster, table: ServiceTable) -> None:
-        self._cluster, self._table = cluster, table
-        self._open: dict[EndpointId, Declaration] = {}
+    def __init__(self, cluster: Cluster, table: ServiceTable, declarations: Declarations) -> None:
+        self._cluster, self._table, self._declarations = cluster, table, declarations
+        self._problems: dict[ServiceId, tuple[str, Alarm]] = {}  # with each service's NETWORK/NAME
+        self._again: set[ServiceId] = set()  # services to review next time, even if nothing changes
+        self._lock = trio.Lock()
+        self._scheduled = False
 
-    def declare(self, endpoint: EndpointId, declaration: Declaration) -> None:
-        """Schedule the creation of a declared service on the network of a local endpoint."""
-        self._open[endpoint] = declaration
-        self._cluster.background(self.apply)
+    def endpoint_changed(self, change: Change) -> None:
+        """Apply labels at once if a container with a known label has started or stopped."""
+        before, after = (
+            each.declares if isinstance(each, Endpoint) and is_running(each) else None
+            for each in (change.former, change.body)
+        )
+        if before != after and not self._scheduled:
+            self._scheduled = True
+            self._cluster.background(self.apply)
 
     async def apply(self) -> None:
-        """Create the services that containers' labels declare, and raise an alarm for the first failure.
+        """Bring the declared services in line with their labels, and raise an alarm for those that are not.
 
-        Does nothing until this host has caught up with the cluster's records, because another host may
-        already have created the service.
+        Does nothing until this host has caught up with the cluster's records, which may hold the service, or
+        containers with another label.
         """
-        cluster = self._cluster
-        if self._open and not state_is_current(cluster):
-            return
-        problems: dict[tuple[NetworkId, Declaration], Alarm | None] = {}
-        for id_, declaration in list(self._open.items()):
-            endpoint = cluster.endpoints.get(id_)
-            if endpoint is not None and (key := (endpoint.network, declaration)) not in problems:
-                problems[key] = await self._apply(*key, endpoint.name)
-            if endpoint is None or problems[endpoint.network, declaration] is None:
-                self._open.pop(id_, None)
-        cluster.alarms.update(NOT_APPLIED, next(filter(None, problems.values()), None))
+        async with self._lock:
+            self._scheduled = False
+            self._again |= self._declarations.take_changed()
+            if not self._again or not state_is_current(self._cluster):
+                return
+            # Existing services come first, because they may give up a host port that a new service needs.
+            for id_ in sorted(self._again, key=lambda id_: (id_ not in self._table, id_)):
+                self._problems.pop(id_, None)
+                if await self._settle(id_):
+                    self._again.discard(id_)
+                await trio.lowlevel.checkpoint()
+            self._cluster.alarms.update(NOT_APPLIED, self._alarm())
 
-    async def _apply(self, network: NetworkId, declaration: Declaration, container: str) -> Alarm | None:
-        name, settings, _ = declaration
-        where = f"the label {LABEL} of container {container}"
-        service = self._table.named(network, name)
-        if service is None:
-            request = ServiceRequest(text_id(network), name, **settings._asdict())
+    async def _settle(self, id_: ServiceId) -> bool:
+        """Apply one service's labels, and note any problem. Return False if it must be tried again."""
+        declarers = self._declarations.declarers(id_)
+        if not declarers:
+            return await self._remove_if_dropped(id_)
+        networks, network = self._cluster.networks, declarers[0].network
+        if network not in networks or networks[network].removing:
+            return False
+        name = f"{networks.shown(network)}/{declared_name(declarers[0])}"
+        if alarm := await self._review(id_, name, declarers):
+            self._problems[id_] = name, alarm
+        return alarm is None
+
+    def _alarm(self) -> Alarm | None:
+        if not self._problems:
+            return None
+        (_, first), *others = sorted(self._problems.values(), key=lambda each: each[0])
+        also = f" (also not applied: the labels of {text_first([name for name, _ in others], NAMED_MAX)})"
+        return NOT_APPLIED(first.summary + also * bool(others), first.hint, remedy=first.remedy)
+
+    async def _review(self, id_: ServiceId, name: str, declarers: Sequence[Endpoint]) -> Alarm | None:
+        """Apply one service's labels if this host may. Return the reason why they are not in effect."""
+        newest = declarers[-1]
+        where = f"the label {LABEL} of container {newest.name}"
+        by_label = {each.declares or "": each for each in declarers}
+        try:
+            wanted = {text: labelspec.parse(text, "").settings for text in by_label}
+        except BadRequest:
+            return None  # a later version of meshd wrote the label, and its host applies it
+        if self._any_local(declarers):
+            failure = f"cannot {'update' if id_ in self._table else 'create'} service {declared_name(newest)}"
             try:
-                await manage.create(self._cluster, request)
+                await self._write(id_, declarers, wanted)
             except MeshdError as error:
-                # The error's own hint is meant for `meshctl service create`, and may name its flags.
-                hint = (
-                    "remove the cause (meshd keeps trying), or correct the label and recreate the container"
-                )
-                return NOT_APPLIED(f"{where} cannot create service {name}: {error.what}", hint)
-        elif flags := _differences(service, settings):
-            full = f"{self._cluster.networks.shown(network)}/{name}"
-            remedy = shell.meshctl("service", "update", full, *flags)
-            return NOT_APPLIED(f"{where} differs from service {full}", "to apply the label", remedy=remedy)
-        return None
+                return NOT_APPLIED(f"{where} {failure}: {error.what}", RETRYING)
+        shown = [f"{self._place(each)} has {text!r}" for text, each in by_label.items()]
+        shown += (f"{self._place(each)} has none" for each in self._declarations.unlabelled(id_)[:1])
+        if len(shown) > 1:
+            listed = text_first(shown, NAMED_MAX)
+            return NOT_APPLIED(
+                f"the containers of service {name} disagree on the label {LABEL}: {listed}",
+                "give them the same label, and recreate or remove the outdated containers",
+            )
+        service = self._table.get(id_)
+        if service is None or labelspec.text_of(service) in wanted or not (why := self._held(id_)):
+            return None  # the label is in effect, or a container's host applies it or reports why it cannot
+        remedy = shell.meshctl("service", "update", name, *labelspec.update_flags(service, *wanted.values()))
+        return NOT_APPLIED(f"{where} differs from service {name}, {why}", "to apply the label", remedy=remedy)
+
+    def _held(self, id_: ServiceId) -> str:
+        """Say why labels may not change an existing service, or return "" if they may."""
+        service = self._table[id_]
+        if not service.label:
+            return "which was created by hand" if service.manual else "which an earlier meshd version created"
+        if not labelspec.follows_label(service):
+            return "which was changed by hand"
+        if unread := self._declarations.unread(id_):
+            return f"and {self._place(unread[0])} has an unknown label until meshd is upgraded there"
+        return ""
+
+    def _place(self, endpoint: Endpoint) -> str:
+        return f"{endpoint.name} on {self._cluster.host_name(endpoint.host)}"
+
+    def _any_local(self, endpoints: Iterable[Endpoint]) -> bool:
+        return any(each.host == self._cluster.me for each in endpoints)
+
+    async def _write(
+        self, id_: ServiceId, declarers: Sequence[Endpoint], wanted: dict[str, Settings]
+    ) -> None:
+        """Create, adopt or update a service, given the settings of each of its labels. Raises MeshdError."""
+        cluster, newest, agreed = self._cluster, declarers[-1], len(wanted) == 1
+        name, owner = declared_name(newest), owner_of(newest)
+        # If the labels disagree, a missing service gets the newest, but opens only what all of them open.
+        settings = _narrowed(wanted[newest.declares or ""], *wanted.values())
+        source = Source(labelspec.text(name, settings), owner)
+        service = self._table.get(id_)
+        if service is None:
+            await self._free_ports(settings, owner)
+            request = ServiceRequest(text_id(newest.network), name, **settings._asdict())
+            await manage.create(cluster, request, source)
+        elif (current := labelspec.text_of(service)) in wanted:
+            is_marked = service.label == current and service.owner in map(owner_of, declarers)
+            if not is_marked and (agreed if service.label else self._adoptable(id_)):
+                await manage.apply_label(cluster, service, spec.settings_of(service), Source(current, owner))
+        elif agreed and not self._held(id_):
+            await self._free_ports(settings, owner)
+            try:
+                await manage.apply_label(cluster, service, settings, source)
+            except Conflict:
+                # A new host port is in use. Close the dropped ones anyway: another label may wait for them.
+                await self._narrow(service, settings)
+                raise
+
+    def _adoptable(self, id_: ServiceId) -> bool:
+        """Return whether a service that equals a label may have been created from it by an earlier version.
+
+        Only a Docker container can have the label, so any other backend shows that an operator was at work.
+        """
+        service, backends = self._table[id_], self._table.backends(id_)
+        only_docker = all(each.endpoint.ifname == labels.DOCKER_IFNAME for each in backends)
+        return only_docker and not (service.manual or service.selector)
+
+    async def _remove_if_dropped(self, id_: ServiceId) -> bool:
+        """Remove a service whose Compose service now runs without the label. Return False if that failed.
+
+        The service could never get a backend again, and its name would hide the containers' own.
+        """
+        if self._any_local(self._declarations.unlabelled(id_)) and not self._held(id_):
+            try:
+                await manage.remove(self._cluster, text_id(id_))
+            except MeshdError:  # meanwhile, the alarm no-backends reports the service
+                return False
+        return True
+
+    async def _free_ports(self, settings: Settings, owner: str) -> None:
+        """Take the host ports in ``settings`` from services that the same Compose project no longer declares.
+
+        Renaming a service, or moving it to another network, leaves such a service behind.
+        """
+        project = owner.partition("/")[0]
+        ports = {(each.port, each.protocol) for each in spec.port_maps(settings.published)}
+        for id_, other in [*self._table.items()] if project and ports else ():
+            is_sibling = other.owner.partition("/")[0] == project and id_ in self._table
+            if not is_sibling or ports.isdisjoint(hostports.published_ports(other)):
+                continue
+            if not (self._declarations.declarers(id_) or self._held(id_)):
+                maps = spec.port_maps(other.published)
+                kept = tuple(str(each) for each in maps if (each.port, each.protocol) not in ports)
+                await self._narrow(other, spec.settings_of(other)._replace(published=kept))
+
+    async def _narrow(self, service: Service, allowed: Settings) -> None:
+        """Close the published ports and host names that ``allowed`` lacks. This is no change by hand."""
+        if (settings := _narrowed(spec.settings_of(service), allowed)) != spec.settings_of(service):
+            source = records.source_of(service)._replace(label=labelspec.text(service.name, settings))
+            await manage.apply_label(self._cluster, service, settings, source)
 
 
-def _differences(service: Service, settings: Settings) -> list[str]:
-    """Return the `meshctl service update` flags that would give a service its label's ``settings``."""
-    flags = []
-    for flag, declared, has in (
-        ("--port", settings.ports, service.ports),
-        ("--publish", settings.published, service.published),
-        ("--https", settings.https, service.https),
-    ):
-        if not {*declared} <= {*has}:
-            flags += [word for value in declared for word in (flag, value)]
-    if settings.check not in ("", service.check):
-        flags += ["--check", settings.check]
-    if settings.affinity and not service.affinity:
-        flags.append("--affinity")
-    return flags
+def _narrowed(settings: Settings, *others: Settings) -> Settings:
+    """Return ``settings`` with only the published ports and host names that all ``others`` have too."""
+    return settings._replace(
+        published=tuple(each for each in settings.published if all(each in one.published for one in others)),
+        https=tuple(each for each in settings.https if all(each in one.https for one in others)),
+    )

@@ -13,6 +13,7 @@ from meshd.runtime.cluster import Cluster
 from meshd.runtime.tables import Tables
 from meshd.services import hostports, records, spec
 from meshd.services.dataplane import DataPlane
+from meshd.services.records import Source
 from meshd.services.spec import ServiceRequest, ServiceUpdate, Settings
 from meshd.services.table import ServiceId, ServiceTable, service_id
 from meshd.state import capabilities
@@ -34,7 +35,7 @@ class Outcome(NamedTuple):
     warnings: list[str]
 
 
-async def create(cluster: Cluster, request: ServiceRequest) -> Outcome:
+async def create(cluster: Cluster, request: ServiceRequest, source: Source = records.OPERATOR) -> Outcome:
     """Create a service, unless it exists with the same settings.
 
     Raises BadRequest, NotFound, Conflict or Unavailable, with nothing changed.
@@ -48,7 +49,7 @@ async def create(cluster: Cluster, request: ServiceRequest) -> Outcome:
         if id_ not in table:
             _check_new(cluster, network, name)
             warnings = await check_published(cluster, network, settings, ())
-            if await _write_new(cluster, network, name, settings):
+            if await _write_new(cluster, network, name, settings, source):
                 return Outcome(id_, True, warnings + await cluster.part(DataPlane).settled())
         if spec.settings_of(table[id_]) != settings:
             raise Conflict(
@@ -68,13 +69,28 @@ async def update(cluster: Cluster, name: str, changes: ServiceUpdate) -> Outcome
         settings = spec.parse_settings(spec.settings_of(service)._replace(**given))
         if settings == spec.settings_of(service):
             return Outcome(id_, False, [])
-        network = networks.by_id(cluster, service.network)
-        spec.check_network(networks.facts(network), settings)
-        warnings = await check_published(cluster, network, settings, hostports.published_ports(service))
-        if _record(cluster, id_) != item:
-            raise Conflict(f"another host has just changed service {service.name}", "try again")
-        await cluster.commit([records.updated(item, settings, cluster.me)])
+        warnings = await _write_update(cluster, item, settings, None)
     return Outcome(id_, True, warnings + await cluster.part(DataPlane).settled())
+
+
+async def apply_label(cluster: Cluster, service: Service, settings: Settings, source: Source) -> None:
+    """Give a service a label's settings, unless its record is no longer ``service``. Raises as ``update``."""
+    async with cluster.locks.services:
+        item = _record(cluster, service_id(service.network, service.name))
+        if item.body == service:
+            await _write_update(cluster, item, settings, source)
+
+
+async def _write_update(cluster: Cluster, item: Item, settings: Settings, source: Source | None) -> list[str]:
+    """Check a service's new settings, write them, and return warnings."""
+    service = records.body_of(item)
+    network = networks.by_id(cluster, service.network)
+    spec.check_network(networks.facts(network), settings)
+    warnings = await check_published(cluster, network, settings, hostports.published_ports(service))
+    if _record(cluster, item.id) != item:
+        raise Conflict(f"another host has just changed service {service.name}", "try again")
+    await cluster.commit([records.updated(item, settings, cluster.me, source)])
+    return warnings
 
 
 async def remove(cluster: Cluster, name: str) -> None:
@@ -140,7 +156,8 @@ async def tidy_local(cluster: Cluster) -> None:
                 await cluster.commit([], forget=[item.key])
             elif any(id_ in cluster.endpoints for id_ in holders):
                 network = networks.by_id(cluster, service.network)
-                await _write_new(cluster, network, service.name, spec.settings_of(service), replace=True)
+                settings, source = spec.settings_of(service), records.source_of(service)
+                await _write_new(cluster, network, service.name, settings, source, replace=True)
 
 
 def _record(tables: Tables, id_: ServiceId) -> Item:
@@ -185,7 +202,7 @@ async def check_published(
 
 
 async def _write_new(
-    cluster: Cluster, network: Item, name: str, settings: Settings, *, replace: bool = False
+    cluster: Cluster, network: Item, name: str, settings: Settings, source: Source, *, replace: bool = False
 ) -> bool:
     """Allocate an address and write a service's first record.
 
@@ -204,7 +221,7 @@ async def _write_new(
         grants = [] if local else [records.reservation(cluster.grants, network.id, index, cluster.me)]
         service = Service(
             network.id, name, index, layout.ips(index), cluster.me, b"".join(grant.id for grant in grants),
-            cluster.wall_ms(), **settings._asdict(),
+            cluster.wall_ms(), **settings._asdict(), **source._asdict(),
         )  # fmt: skip
         before = cluster.store.get(Kind.LOCAL_SERVICE if local else Kind.SERVICE, id_)
         item = records.created(service, before, int.from_bytes(cluster.entropy(8), "big"))

@@ -10,6 +10,8 @@ updates. If two hosts create the same service at once, the higher incarnation wi
 update. So a replaced or removed service never comes back, and its address can safely be returned.
 """
 
+from typing import NamedTuple
+
 import msgspec
 
 from meshd.model import Grant, HostId, Item, Kind, Service, Version
@@ -22,6 +24,22 @@ from meshd.state.addresses.singles import SERVICES
 # The higher bits count how often a service with this name has been recreated.
 TIE_BITS = 32
 REMOVAL = 1 << 62  # the ``Version.counter`` of a tombstone
+
+
+class Source(NamedTuple):
+    """Where a service's settings come from. The fields are those of ``Service``."""
+
+    label: str = ""
+    owner: str = ""
+    manual: bool = False
+
+
+OPERATOR = Source(manual=True)
+
+
+def source_of(service: Service) -> Source:
+    """Return where a service's settings come from."""
+    return Source(service.label, service.owner, service.manual)
 
 
 def reservation(book: GrantBook, network: bytes, index: int, me: HostId) -> Item:
@@ -48,16 +66,17 @@ def created(service: Service, before: Item | None, random: int) -> Item:
     return Item(kind, service_id(service.network, service.name), version, service)
 
 
-def updated(item: Item, settings: Settings, me: HostId) -> Item:
-    """Build the next version of a service's record."""
-    body = msgspec.structs.replace(body_of(item), **settings._asdict(), proof=b"")
+def updated(item: Item, settings: Settings, me: HostId, source: Source | None = None) -> Item:
+    """Build the next version of a service's record. Its source stays the same unless one is given."""
+    source = source or source_of(body_of(item))
+    body = msgspec.structs.replace(body_of(item), **settings._asdict(), **source._asdict(), proof=b"")
     return Item(item.kind, item.id, Version(item.version.incarnation, item.version.counter + 1, me), body)
 
 
 def removed(item: Item, me: HostId) -> Item:
     """Build a service's tombstone, which keeps only the fields that identify the service and its address."""
     empty = Settings((), (), (), "", affinity=False)
-    body = msgspec.structs.replace(body_of(item), **empty._asdict(), proof=b"")
+    body = msgspec.structs.replace(body_of(item), **empty._asdict(), **Source()._asdict(), proof=b"")
     return Item(item.kind, item.id, Version(item.version.incarnation, REMOVAL, me), body, dead=True)
 
 

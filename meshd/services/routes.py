@@ -6,11 +6,12 @@ import msgspec
 import trio
 
 from meshd.errors import NotFound
-from meshd.http.route import REMOVED, Call, Made, Query, RemovedShape, Route
+from meshd.http.route import Call, Made, Query, Route
 from meshd.model import text_id, text_ip
 from meshd.networks import networks
 from meshd.runtime.cluster import Cluster
-from meshd.services import manage
+from meshd.services import labelspec, manage
+from meshd.services.declarations import Declarations
 from meshd.services.spec import ServiceRequest, ServiceUpdate
 from meshd.services.table import ServiceId, ServiceTable, State
 
@@ -31,7 +32,11 @@ class BackendShape(msgspec.Struct, frozen=True):
 
 
 class ServiceShape(msgspec.Struct, frozen=True):
-    """A service and its backends."""
+    """A service and its backends.
+
+    If a container's label created the service, `label` is the label that was last applied. `follows_label` is
+    true unless the service was changed by hand since.
+    """
 
     name: str
     id: str
@@ -43,9 +48,18 @@ class ServiceShape(msgspec.Struct, frozen=True):
     check: str
     affinity: bool
     https: list[str]
+    label: str
+    follows_label: bool
     created: float
     backends: list[BackendShape]
     warnings: list[str]
+
+
+class ServiceRemoved(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The result of removing a service."""
+
+    removed: bool
+    warnings: list[str] = []
 
 
 def show(cluster: Cluster, id_: ServiceId, warnings: Sequence[str] = ()) -> ServiceShape:
@@ -77,6 +91,8 @@ def show(cluster: Cluster, id_: ServiceId, warnings: Sequence[str] = ()) -> Serv
         check=service.check,
         affinity=service.affinity,
         https=[*service.https],
+        label=service.label,
+        follows_label=labelspec.follows_label(service),
         created=service.created_ms / 1000,
         backends=sorted(backends, key=lambda backend: (backend.endpoint, backend.host)),
         warnings=[*warnings],
@@ -115,10 +131,14 @@ async def _update_service(call: Call, body: ServiceUpdate) -> ServiceShape:
     return show(call.cluster, outcome.id, outcome.warnings)
 
 
-async def _remove_service(call: Call) -> RemovedShape:
-    """Remove a service."""
+async def _remove_service(call: Call) -> ServiceRemoved:
+    """Remove a service. If running containers declare it in a label, their hosts create it again."""
+    declarers = call.cluster.part(Declarations).declarers(manage.find(call.cluster, call.part))
     await manage.remove(call.cluster, call.part)
-    return REMOVED
+    if not declarers:
+        return ServiceRemoved(removed=True)
+    warning = f"service {call.part} will be created again: container {declarers[0].name} declares it"
+    return ServiceRemoved(removed=True, warnings=[warning])
 
 
 ROUTES = (

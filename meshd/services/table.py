@@ -10,6 +10,7 @@ from typing import Literal, NamedTuple, TypeVar, cast
 
 from meshd.model import ID_BYTES, Endpoint, EndpointId, HostId, Network, NetworkId, Service
 from meshd.plan import names
+from meshd.services.labelspec import INVALID
 from meshd.state import labels, readiness
 from meshd.state.endpoints import EndpointIndex
 from meshd.state.names import names_of
@@ -44,7 +45,20 @@ def selects(service: Service, endpoint: Endpoint) -> bool:
         return False
     if service.selector:
         return labels.matches(endpoint.labels, service.selector)
-    return service.name in names_of(endpoint)
+    if service.name not in names_of(endpoint):  # a container has the service that it declares as an alias
+        return False
+    return not service.label or declared_name(endpoint) == service.name or may_declare(endpoint)
+
+
+def declared_name(endpoint: Endpoint) -> str:
+    """Return the name of the service that the endpoint's container declares, or ""."""
+    return "" if endpoint.declares in (None, INVALID) else str(endpoint.declares).partition(" ")[0]
+
+
+def may_declare(endpoint: Endpoint) -> bool:
+    """Return whether an earlier version of meshd read the container's label, and so did not record it."""
+    is_dockers = endpoint.ifname == labels.DOCKER_IFNAME
+    return is_dockers and endpoint.declares is None and not endpoint.labels_pending
 
 
 class ServiceTable(Mapping[ServiceId, Service]):
@@ -93,6 +107,10 @@ class ServiceTable(Mapping[ServiceId, Service]):
     def selecting(self, endpoint: EndpointId) -> Set[ServiceId]:
         """Return the services that have this endpoint as a backend."""
         return self._selected_by.get(endpoint, frozenset())
+
+    def labelled(self, network: NetworkId, label: str) -> list[Endpoint]:
+        """Return the endpoints that have a label ("key=value"), on a network that has services."""
+        return [self._endpoints[id_] for id_ in sorted(self._endpoints_by_term[network].get(label, ()))]
 
     def backends(self, id_: ServiceId) -> list[Backend]:
         """Return a service's backends with their states, sorted by id.

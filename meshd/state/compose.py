@@ -1,5 +1,6 @@
 """Reads from an endpoint's labels which Compose project and service its container belongs to."""
 
+import functools
 from typing import NamedTuple
 
 from meshd.state.labels import Labels, to_mapping
@@ -17,6 +18,7 @@ class Origin(NamedTuple):
     one_off: bool
 
 
+@functools.lru_cache(1024)  # replicas have equal labels
 def origin(labels: Labels) -> Origin:
     """Return the Compose project and service that an endpoint's labels name."""
     found = to_mapping(labels)

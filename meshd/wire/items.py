@@ -158,7 +158,7 @@ def _body(kind: int, dead: bool, raw: Any) -> Body:
     if rule is not None and not rule(body):
         raise WireError("bad-item", "an address has neither 4 nor 16 bytes")
     if isinstance(body, Endpoint):
-        for field in ("network", "host", "ifname", "labels", "health", "passing"):
+        for field in ("network", "host", "ifname", "labels", "health", "passing", "declares"):
             if value := getattr(body, field):
                 msgspec.structs.force_setattr(body, field, _same(value))
     return body

@@ -9,7 +9,7 @@ from meshctl.group import Group, repeatable, together
 from meshctl.listing import Column, Listing, Record
 from meshctl.output import Invocation
 from meshctl.params import NETWORK, WORD
-from meshctl.report import created, warn
+from meshctl.report import created, removed, warn
 from meshctl.table import moment, pairs, table
 
 
@@ -155,9 +155,16 @@ def update(invocation: Invocation, /, name: str, **given: Any) -> None:
 def rm(ctx: click.Context, names: tuple[str, ...]) -> None:
     """Remove services. Their backends keep running.
 
-    It is not an error if a service does not exist.
+    It is not an error if a service does not exist. A service that a running container declares in its label
+    is created again within seconds.
     """
-    batch.remove(ctx, "services", names)
+
+    def remove(name: str) -> Record:
+        answer: Record = removed(lambda: ctx.obj.client.delete("services", name))
+        warn(*answer.get("warnings", ()))
+        return answer
+
+    batch.for_each(ctx, names, remove, lambda _: [])
 
 
 def _show(invocation: Invocation, found: Record) -> None:
@@ -170,6 +177,8 @@ def _inspect_lines(found: Record) -> list[str]:
     backends = shown.pop("backends")
     if not shown["warnings"]:
         del shown["warnings"]
+    if not shown.get("label"):
+        shown = {key: value for key, value in shown.items() if key not in ("label", "follows_label")}
     lines = pairs(shown.items())
     if not backends:
         return [*lines, "", "No endpoint matches this service."]

@@ -8,6 +8,7 @@ from meshd.policy.apply.lines import key, quoted
 from meshd.policy.apply.order import State
 from meshd.policy.apply.plan import Present
 from meshd.policy.selectors import NAME_PREFIX, Form, Selector
+from meshd.services.labelspec import LABEL
 from meshd.state.networks.lan import LAN_DRIVERS, asked_options, mode_of, parent_of
 from meshd.state.networks.request import BUILTIN_NAMES
 
@@ -35,6 +36,9 @@ def _section(present: Present) -> Iterator[str]:
     rules = sorted((rule.source, rule.destination, rule.ports) for rule in policy.rules.values())
     yield from _array("allow", [dict(zip(("from", "to", "ports"), rule, strict=True)) for rule in rules])
     for name, service in sorted(services.items()):
+        if name in present.following:  # applying a copy of its settings would undo later edits to the label
+            yield from ("", f"# Service {name} is declared by its containers' label {LABEL}.")
+            continue
         yield from ("", f"[{header}.service.{key(name)}]")
         yield from _assignments({
             "select": ",".join(service.selector), "ports": service.ports, "publish": service.published,

@@ -1,7 +1,7 @@
 """Compares a file with the cluster's state, validates the differences and runs the file's tests. No I/O."""
 
 import ipaddress
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
 from typing import Literal, NamedTuple
 
 import msgspec
@@ -44,6 +44,8 @@ class Present(NamedTuple):
     services: Mapping[str, spec.Settings] = {}
     policy: State = State()
     endpoints: Sequence[Endpoint] = ()
+    declared: Set[str] = frozenset()  # the services that containers declare in a label, which --prune spares
+    following: Set[str] = frozenset()  # those of them whose settings are the label's
 
 
 class Target(NamedTuple):
@@ -135,7 +137,9 @@ def target_of(source: Source, section: Section, present: Present, *, new: bool, 
     network, kept = present.network, State() if prune else present.policy
     with source.at(*section.place):
         updates = [] if new else _updates(network, section.request, prune=prune)
-    services = {} if prune else dict(present.services)
+    services = {
+        name: each for name, each in present.services.items() if not prune or name in present.declared
+    }
     for name, settings in section.services.items():
         with source.at(*section.place, "service", name):
             spec.check_network(network, settings)

@@ -18,7 +18,8 @@ from meshd.policy.apply.plan import Difference, Present, Target
 from meshd.policy.records import Policies
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.tables import Tables
-from meshd.services import manage, spec
+from meshd.services import labelspec, manage, spec
+from meshd.services.declarations import Declarations
 from meshd.services.table import ServiceTable
 from meshd.state import capabilities
 from meshd.state.networks.added_subnets import plan_opening
@@ -47,12 +48,16 @@ def present(cluster: Cluster) -> Iterator[Present]:
     for id_, network in cluster.networks.items():
         if cluster.networks.named(network.name) == id_:
             policy = cluster.part(Policies).of(id_)
+            services = cluster.part(ServiceTable).on(id_)
+            declared = [each for key, each in services.items() if cluster.part(Declarations).is_declared(key)]
             yield Present(
                 id_,
                 network,
-                {each.name: spec.settings_of(each) for each in cluster.part(ServiceTable).on(id_).values()},
+                {each.name: spec.settings_of(each) for each in services.values()},
                 State(dict(policy.isolations), dict(policy.rules), dict(policy.services)),
                 [cluster.endpoints[each] for each in cluster.endpoints.on(id_)],
+                declared={each.name for each in declared},
+                following={each.name for each in declared if labelspec.follows_label(each)},
             )
 
 
@@ -108,7 +113,10 @@ def _unmentioned(tables: Tables, network: Present, *, prune: bool) -> Target:
     if not prune or network.network.removing:
         return Target(network, network.services, network.policy)
     if network.network.name in BUILTIN_NAMES:
-        return Target(network, {}, State())
+        meanings = {name: each for name, each in network.policy.services.items() if name in network.declared}
+        return Target(
+            network, {name: network.services[name] for name in network.declared}, State(services=meanings)
+        )
     users = removal.users_of(tables, networks.by_id(tables, network.id), tables.endpoints.on(network.id))
     plan.check_unused(network, sorted(tables.endpoints[id_].name for id_ in users))
     return Target(network, {}, State(), remove=True)

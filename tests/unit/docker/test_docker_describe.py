@@ -8,9 +8,8 @@ from meshd.docker.engine import COMPOSE_ONE_OFF, COMPOSE_SERVICE, ContainerFacts
 from meshd.endpoints.detach import detach
 from meshd.errors import BadRequest
 from meshd.model import UNKNOWN_NETNS, text_mac
-from meshd.services import declared, manage
+from meshd.services import labelspec
 from meshd.services.declared import NOT_APPLIED, Declared
-from meshd.services.spec import ServiceUpdate
 from meshd.services.table import ServiceTable
 from meshd.state import compose
 from tests.support.attaching import ask, made
@@ -122,17 +121,6 @@ async def test_a_one_off_container_is_no_backend(host):
     assert compose.origin(container["front"].labels) == ("", "web", True)
 
 
-async def test_a_label_never_changes_a_service_but_says_how_to(host):
-    container = await Container.on(host, "front")
-    await container.has({"meshd.service": "web 80"})
-    await container.has({"meshd.service": "web 80:8000 affinity"})
-    assert services(host)["front", "web"].ports == ("80:80/tcp",)
-    assert host.alarms[NOT_APPLIED.code].endswith("service update front/web --port 80:8000/tcp --affinity")
-    await manage.update(host, "web", ServiceUpdate(ports=("80:8000",), affinity=True))
-    await host.part(Declared).apply()
-    assert not host.alarms.is_active(NOT_APPLIED)
-
-
 async def test_a_service_that_cannot_be_created_is_reported_and_tried_again(host):
     container = await Container.on(host, "front")
     doubt = AlarmKind("old-state", doubts_state=True)
@@ -154,4 +142,4 @@ async def test_a_service_that_cannot_be_created_is_reported_and_tried_again(host
 )  # fmt: skip
 def test_an_invalid_service_label_is_refused(text):
     with pytest.raises(BadRequest):
-        declared.parse(text, "")
+        labelspec.parse(text, "")

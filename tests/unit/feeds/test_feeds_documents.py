@@ -14,7 +14,7 @@ from meshd.http.errors import WrongMethod
 from meshd.http.exchange import Request
 from meshd.model import Kind, text_id, text_ip
 from meshd.node.core import ROLLED_BACK
-from meshd.services import declared, drain, manage, records, spec
+from meshd.services import drain, labelspec, manage, records, spec
 from meshd.services.spec import ServiceRequest, ServiceUpdate
 from tests.support.attaching import ask, made
 from tests.support.world import World, attach
@@ -118,12 +118,12 @@ def test_only_a_plain_dns_name_is_a_host_name(name):
 
 
 def test_the_label_takes_host_names_for_a_tcp_port():
-    assert declared.parse("80 https=B.example https=a.example", "web").settings.https == (
+    assert labelspec.parse("80 https=B.example https=a.example", "web").settings.https == (
         "a.example",
         "b.example",
     )
     with pytest.raises(BadRequest, match="no TCP port"):
-        declared.parse("53/udp https=a.example", "web")
+        labelspec.parse("53/udp https=a.example", "web")
 
 
 async def test_an_invalid_name_in_another_hosts_record_stays_out_of_the_rules(world):

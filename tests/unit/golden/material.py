@@ -155,6 +155,13 @@ ITEMS: dict[str, Item] = {
     "service-https": Item(
         Kind.SERVICE, b"\x2e" * 16, Version(7, 0, A), Service(NET, "shop", 6, (V4,), A, ports=("80:80/tcp",), https=("shop.example.com",))
     ),
+    "service-declared": Item(
+        Kind.SERVICE, b"\x3a" * 16, Version(7, 0, A), Service(NET, "cart", 7, (V4,), A, ports=("80:80/tcp",), label="cart 80:80/tcp", owner="shop/web")
+    ),
+    "service-manual": Item(Kind.SERVICE, b"\x3b" * 16, Version(7, 0, A), Service(NET, "till", 8, (V4,), A, ports=("80:80/tcp",), manual=True)),
+    "endpoint-declares": Item(
+        Kind.ENDPOINT, b"\x3c" * 16, Version(1, 1, A), Endpoint(NET, A, "cart", 9, (V4,), MAC, "eth", declares="cart 80:80/tcp"), origin=A, seq=23
+    ),
     "service-removed": Item(
         Kind.SERVICE, b"\x2d" * 16, Version(7, 1 << 62, B), Service(NET, "db", 5, (V4,), A, b"\xf1" * 16), dead=True
     ),

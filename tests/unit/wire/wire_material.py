@@ -90,6 +90,10 @@ def _of(info: Any) -> st.SearchStrategy[Any]:
             return VERSIONS
         case msgspec.inspect.StructType():
             return st.builds(info.cls, **{field.name: _of(field.type) for field in info.fields})
+        case msgspec.inspect.UnionType():
+            return st.one_of(*map(_of, info.types))
+        case msgspec.inspect.NoneType():
+            return st.none()
     raise NotImplementedError(info)
 
 

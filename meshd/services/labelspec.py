@@ -1,0 +1,89 @@
+"""Parses and writes the container label that declares a service, as in "web 80:8000 affinity". No I/O."""
+
+import re
+from typing import NamedTuple
+
+from meshd.errors import BadRequest
+from meshd.model import Service
+from meshd.services import spec
+from meshd.services.spec import Settings
+
+LABEL = "meshd.service"
+FORM = (
+    "[NAME] PORT[:BACKEND_PORT]... [publish=HOST_PORT:PORT] [https=HOST_NAME] [check=CHECK] [affinity] "
+    "[network=NETWORK]"
+)
+INVALID = "?"  # the ``Endpoint.declares`` of a container whose label is invalid
+
+_PORT = re.compile(r"[0-9]+([:/].*)?")
+
+
+class Declaration(NamedTuple):
+    """A parsed service label."""
+
+    name: str
+    settings: Settings
+    network: str  # the network to create the service on; "" for every meshd network of the container
+
+
+def parse(text: str, default_name: str) -> Declaration:
+    """Parse a container's service label. Raises BadRequest.
+
+    If the label gives no service name, ``default_name`` is used.
+    """
+    words, name = text.split(), default_name
+    if words and not _PORT.fullmatch(words[0]) and "=" not in words[0] and words[0] != "affinity":
+        name = words.pop(0)
+    ports, options = [], dict[str, list[str]](publish=[], https=[], check=[], network=[])
+    for word in words:
+        key, _, value = word.partition("=")
+        if _PORT.fullmatch(word):
+            ports.append(word)
+        elif value and key in options and (key in ("publish", "https") or not options[key]):
+            options[key].append(value)
+        elif word != "affinity":
+            raise BadRequest(f"{word[:80]!r} is unknown or repeated", f"write {FORM}")
+    if not name or not ports:
+        raise BadRequest(f"it names no {'port' if name else 'service'}", f"write {FORM}")
+    wanted = Settings(
+        tuple(ports), (), tuple(options["publish"]), "".join(options["check"]), "affinity" in words
+    )._replace(https=tuple(options["https"]))
+    return Declaration(spec.parse_name(name), spec.parse_settings(wanted), "".join(options["network"]))
+
+
+def text(name: str, settings: Settings) -> str:
+    """Return the label that declares a service with these settings. Labels that mean the same are equal."""
+    words = [name, *settings.ports]  # their order matters: health checks use the first TCP port
+    words += (f"publish={each}" for each in sorted(settings.published))
+    words += (f"https={each}" for each in settings.https)
+    words += [f"check={settings.check}"] if settings.check else []
+    return " ".join(words + ["affinity"] * settings.affinity)
+
+
+def text_of(service: Service) -> str:
+    """Return the label that would declare a service as it is now, apart from its selector."""
+    return text(service.name, spec.settings_of(service))
+
+
+def follows_label(service: Service) -> bool:
+    """Return whether a label created the service, and nobody has changed it since a label last did.
+
+    Comparing the settings also detects a change that was made on a host with an earlier version of meshd.
+    """
+    return not service.selector and service.label == text_of(service)
+
+
+def update_flags(service: Service, wanted: Settings) -> list[str]:
+    """Return the `meshctl service update` flags that give a service a label's settings."""
+    flags = []
+    for option, declared, has in (
+        ("port", wanted.ports, service.ports),
+        ("publish", sorted(wanted.published), sorted(service.published)),
+        ("https", wanted.https, service.https),
+        ("check", wanted.check.split(), service.check.split()),
+    ):
+        if declared != has:
+            flags += [word for value in declared for word in (f"--{option}", value)] or [f"--no-{option}"]
+    if wanted.affinity != service.affinity:
+        flags.append("--affinity" if wanted.affinity else "--no-affinity")
+    return flags

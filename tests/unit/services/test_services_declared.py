@@ -1,0 +1,324 @@
+"""Services that containers declare in a label: their backends, and how they follow the label."""
+
+import itertools
+
+import pytest
+import trio
+import trio.testing
+from msgspec.structs import replace
+
+from meshd.docker.describe import Describer
+from meshd.docker.engine import ContainerFacts
+from meshd.endpoints import amend
+from meshd.endpoints.detach import detach
+from meshd.model import UNKNOWN_NETNS
+from meshd.networks.networks import ensure_default_bridge
+from meshd.policy.apply import document, survey
+from meshd.policy.apply.execute import execute
+from meshd.policy.apply.export import export
+from meshd.services import manage
+from meshd.services.declared import NOT_APPLIED, Declared
+from meshd.services.projects import SHARED_NAME, Projects
+from meshd.services.records import Source
+from meshd.services.spec import ServiceRequest, ServiceUpdate
+from meshd.services.table import ServiceTable
+from meshd.state import compose
+from tests.support.attaching import ask, made
+from tests.support.world import World, attach
+
+PUBLIC, OPEN = "80 publish=8080:80", ("8080:80/tcp",)
+
+
+class Site:
+    """Three hosts on which Compose runs containers. Each step lets all hosts apply the labels."""
+
+    def __init__(self):
+        self.world, self._numbers, self._hosts = World(3), itertools.count(1), {}
+        self.one, self.two, self.three = self.world.hosts
+        for host in self.world.hosts:
+            host.node.in_sync = lambda _now: True
+
+    async def up(
+        self, host, label, of="shop/web", *, network="front", one_off=False, earlier=False, settle=True
+    ):
+        """Start a container. With ``earlier``, its record is what an earlier version of meshd writes."""
+        self.world.time += 1
+        (project, service), number = of.split("/"), next(self._numbers)
+        id_ = (
+            await attach(host, ask(network, UNKNOWN_NETNS, "eth"), f"docker/n/{number}", labels_pending=True)
+        ).id
+        labels = {compose.PROJECT: project, compose.SERVICE: service, compose.ONE_OFF: str(one_off)}
+        labels |= {"meshd.service": label} if label else {}
+        await Describer(host).apply(
+            [ContainerFacts(str(number), f"{project}-{number}", (service,), labels=labels)]
+        )
+        if earlier:
+            await amend.update(host, id_, lambda endpoint: replace(endpoint, declares=None))
+        self._hosts[id_] = host
+        if settle:
+            await self.settle()
+        return id_
+
+    async def down(self, id_):
+        await detach(self._hosts[id_], id_)
+        await self.settle()
+
+    async def recreate(self, id_, label, of="shop/web", **how):
+        await self.down(id_)
+        return await self.up(self._hosts[id_], label, of, **how)
+
+    async def settle(self):
+        for host in self.world.hosts * 2:
+            await host.part(Declared).apply()
+            await host.part(Projects).review()
+
+    def service(self, name="web", host=None):
+        return next(
+            (each for each in (host or self.three).part(ServiceTable).values() if each.name == name), None
+        )
+
+    def backends(self, name="web"):
+        return {each.id for each in self.three.part(ServiceTable).backends(manage.find(self.three, name))}
+
+    def alarm(self, kind=NOT_APPLIED, host=None):
+        return (host or self.three).alarms.get(kind.code, "")
+
+    async def prune(self, text="[network.front]\n"):
+        plan = await survey.make_plan(self.three, document.parse("mesh.toml", text.encode()), prune=True)
+        await execute(self.three, plan)
+        return plan.differences()
+
+
+@pytest.fixture
+async def site():
+    found = Site()
+    await made(found.one, "front")
+    return found
+
+
+async def test_only_long_running_containers_that_declare_a_service_are_its_backends(site):
+    shop = {await site.up(site.one, PUBLIC), await site.up(site.two, PUBLIC)}
+    blog = await site.up(site.two, "blog 80", "blog/web")
+    await site.up(site.two, "", "wiki/web")
+    await site.up(site.two, "80 pubilsh=1", "forum/web")
+    await site.up(site.one, PUBLIC, one_off=True)
+    await attach(site.one, ask("front", name="web"))
+    await attach(site.one, ask("front", UNKNOWN_NETNS, "eth", name="web"), "docker/n/x", labels_pending=True)
+    await site.settle()
+    assert (site.backends(), site.backends("blog")) == (shop, {blog})
+    assert not site.three.alarms
+    await manage.update(site.three, "web", ServiceUpdate(affinity=True))
+    assert site.backends() == shop
+
+
+async def test_all_hosts_report_projects_that_declare_one_service(site):
+    shop, blog = await site.up(site.one, "80"), await site.up(site.two, "80", "blog/web")
+    assert site.backends() == {shop, blog}
+    for host in site.world.hosts:
+        assert "projects blog, shop each claim the name front/web" in site.alarm(SHARED_NAME, host)
+    await site.recreate(blog, "blog 80", "blog/web")
+    assert not site.alarm(SHARED_NAME)
+
+
+async def test_projects_that_share_a_compose_service_name_are_reported_until_a_selector_chooses(site):
+    await site.up(site.one, "", "shop/db")
+    await site.up(site.two, "", "blog/db", one_off=True)
+    assert not site.alarm(SHARED_NAME)
+    await site.up(site.two, "", "blog/db")
+    assert "front/db" in site.alarm(SHARED_NAME)
+    await manage.create(site.one, ServiceRequest("front", "db", ("5432",)))
+    await site.settle()
+    assert "front/db" in site.alarm(SHARED_NAME)
+    await manage.update(site.one, "db", ServiceUpdate(selector=(f"{compose.PROJECT}=shop",)))
+    await site.settle()
+    assert not site.alarm(SHARED_NAME)
+
+
+async def test_projects_whose_labels_name_their_own_services_are_not_reported(site):
+    await site.up(site.one, "shop 80")
+    await site.up(site.two, "blog 80", "blog/web")
+    assert not site.three.alarms
+
+
+async def test_a_service_follows_the_label_at_the_end_of_a_rolling_update(site):
+    old = f"{PUBLIC} check=tcp affinity https=shop.example.com"
+    first, second = await site.up(site.one, old), await site.up(site.two, old)
+    before = site.service()
+    await site.recreate(first, "80:8000")
+    assert site.service() == before
+    for host in site.world.hosts:
+        assert "shop-3 on host1 has 'web 80:8000/tcp'" in site.alarm(host=host)
+        assert "shop-2 on host2 has 'web 80:80/tcp publish=8080:80/tcp" in site.alarm(host=host)
+    await amend.update(site.two, second, lambda endpoint: replace(endpoint, health="stopping"))
+    await site.settle()
+    after = site.service()
+    assert (after.ports, after.published, after.https) == (("80:8000/tcp",), (), ())
+    assert (after.check, after.affinity, after.ips) == ("", False, before.ips)
+    assert not any(host.alarms for host in site.world.hosts)
+
+
+async def test_labels_that_differ_only_in_spelling_agree(site):
+    await site.up(site.one, "80 81 publish=8080:80 publish=81 check=http")
+    await site.up(site.two, "WEB check=http:/ 80:80/tcp publish=81:81 81 publish=8080:80 network=front")
+    assert not site.alarm()
+
+
+async def test_a_label_is_applied_without_waiting_for_the_periodic_job(site):
+    async with trio.open_nursery() as site.world.nursery:
+        await site.up(site.one, "80", settle=False)
+        await trio.testing.wait_all_tasks_blocked()
+        assert site.service().ports == ("80:80/tcp",)
+        site.world.nursery.cancel_scope.cancel()
+
+
+async def test_neither_side_of_a_partition_changes_the_service(site):
+    first, _ = await site.up(site.one, PUBLIC), await site.up(site.two, PUBLIC)
+    site.world.cut_off.add(site.two.me)
+    await site.recreate(first, "80")
+    assert [site.service(host=host).published for host in site.world.hosts] == [OPEN] * 3
+    assert "on host2 has" in site.alarm()
+
+
+async def test_a_service_that_was_changed_by_hand_follows_again_once_it_equals_the_label(site):
+    web = await site.up(site.one, PUBLIC)
+    await manage.update(site.two, "web", ServiceUpdate(check="tcp"))
+    web = await site.recreate(web, "80")
+    assert (site.service().published, site.service().check) == (OPEN, "tcp")
+    assert site.alarm().endswith(
+        "by hand; to apply the label: meshctl service update front/web --no-publish --no-check"
+    )
+    await manage.update(site.two, "web", ServiceUpdate(published=(), check=""))
+    await site.settle()
+    await site.recreate(web, "81")
+    assert (site.service().ports, site.alarm()) == (("81:81/tcp",), "")
+
+
+async def test_a_label_never_takes_over_a_service_that_was_created_by_hand(site):
+    await manage.create(site.one, ServiceRequest("front", "web", ("80",), published=OPEN))
+    web, other = await site.up(site.one, PUBLIC), await site.up(site.two, "")
+    assert (site.backends(), site.alarm()) == ({web, other}, "")
+    await site.recreate(web, "80")
+    assert site.service().published == OPEN
+    assert site.alarm().endswith("--no-publish")
+
+
+async def earlier_service(site):
+    """Create the service of the label PUBLIC as an earlier version does: without a source."""
+    await manage.create(site.one, ServiceRequest("front", "web", ("80",), published=OPEN), Source())
+
+
+async def test_a_service_of_an_earlier_version_is_adopted_if_it_equals_the_label(site):
+    await earlier_service(site)
+    await site.up(site.two, "blog 80", "blog/web")
+    web = await site.up(site.one, PUBLIC)
+    assert site.backends() == {web}
+    await site.recreate(web, "80")
+    assert site.service().published == ()
+
+
+async def test_a_service_of_an_earlier_version_that_differs_is_only_reported(site):
+    await earlier_service(site)
+    await site.up(site.one, "80")
+    assert (site.service().published, site.service().label) == (OPEN, "")
+    assert site.alarm().endswith("--no-publish")
+
+
+async def test_a_service_of_an_earlier_version_keeps_backends_of_other_runtimes(site):
+    await earlier_service(site)
+    other = (await attach(site.two, ask("front", name="web"))).id
+    web = await site.up(site.one, PUBLIC)
+    assert site.backends() == {web, other}
+
+
+async def test_a_container_on_an_earlier_version_stays_a_backend_and_holds_the_settings(site):
+    web, old = await site.up(site.one, PUBLIC), await site.up(site.two, PUBLIC, earlier=True)
+    assert (site.backends(), site.alarm()) == ({web, old}, "")
+    web = await site.recreate(web, "80")
+    assert site.service().published == OPEN
+    assert "shop-2 on host2 has an unknown label" in site.alarm()
+    await site.down(web)
+    assert await site.prune() == []
+    await site.recreate(old, "80")
+    assert site.service().published == ()
+
+
+async def test_deleting_the_label_removes_the_service_but_stopping_or_a_typing_error_does_not(site):
+    first, second = await site.up(site.one, PUBLIC), await site.up(site.two, PUBLIC)
+    first = await site.recreate(first, "")
+    assert "shop-3 on host1 has none" in site.alarm()
+    await site.down(first)
+    await site.up(site.one, "", "blog/web")
+    await site.up(site.one, PUBLIC, one_off=True)
+    second = await site.recreate(second, "80 pubilsh=8080:80")
+    assert site.service().published == OPEN
+    await site.recreate(second, "")
+    assert site.service() is None
+
+
+async def test_replicas_that_declare_a_service_each_keep_them_over_a_restart(site):
+    first = await site.up(site.one, "db1 5432", "shop/db")
+    await site.up(site.two, "db2 5432", "shop/db")
+    before = site.service("db1")
+    await site.recreate(first, "db1 5432", "shop/db")
+    assert site.service("db1") == before
+    assert not site.three.alarms
+
+
+async def test_a_renamed_service_takes_the_port_from_its_own_project_only(site):
+    await site.down(await site.up(site.one, PUBLIC))
+    blog = await site.up(site.one, PUBLIC, "blog/app")
+    assert "published by service front/web" in site.alarm(host=site.one)
+    await site.down(blog)
+    await site.up(site.one, PUBLIC, "shop/www")
+    assert (site.service().published, site.service("www").published) == ((), OPEN)
+
+
+async def test_two_services_can_swap_their_ports(site):
+    web, api = await site.up(site.one, PUBLIC), await site.up(site.two, "80 publish=9090:80", "shop/api")
+    await site.recreate(web, "80 publish=9090:80")
+    assert "cannot update service web" in site.alarm(host=site.one)
+    assert site.service().published == ()
+    await site.recreate(api, PUBLIC, "shop/api")
+    assert (site.service().published, site.service("api").published) == (("9090:80/tcp",), OPEN)
+
+
+async def test_a_removed_service_comes_back_only_while_a_container_declares_it(site):
+    web = await site.up(site.one, PUBLIC)
+    await manage.remove(site.three, "web")
+    await site.settle()
+    assert (site.service().published, site.backends()) == (OPEN, {web})
+    newer = await site.up(site.two, "80 publish=9090:80")
+    await manage.remove(site.three, "web")
+    await site.settle()
+    assert site.service().published == (), "while the labels disagree, neither port is opened"
+    await site.down(web)
+    assert site.service().published == ("9090:80/tcp",)
+    await site.down(newer)
+    await manage.remove(site.three, "web")
+    await site.settle()
+    assert site.service() is None
+
+
+async def test_prune_spares_a_service_while_a_container_on_any_host_declares_it(site):
+    web = await site.up(site.one, PUBLIC)
+    before = site.service()
+    assert await site.prune() == []
+    assert site.service() == before
+    await site.down(web)
+    assert [each.name for each in await site.prune()] == ["front/web"]
+
+
+async def test_prune_spares_a_declared_service_of_the_built_in_network(site):
+    await ensure_default_bridge(site.three)
+    await site.up(site.three, "80", network="bridge")
+    assert await site.prune() == []
+    assert site.service() is not None
+
+
+async def test_export_leaves_a_service_to_its_label_unless_it_was_changed_by_hand(site):
+    web = await site.up(site.one, PUBLIC)
+    saved = export(survey.present(site.three), {})
+    await site.recreate(web, "80")
+    assert await site.prune(saved) == []
+    await manage.update(site.one, "web", ServiceUpdate(affinity=True))
+    assert "[network.front.service.web]" in export(survey.present(site.three), {})
