@@ -123,6 +123,8 @@ LEAVE_ASK_S = 0.5  # how often a leaving host asks its successors again to confi
 
 
 # --- the local socket (api/) ----------------------------------------------------------------------------
+# The size limit of a file for `meshctl apply`. One network's 20,000 rules take at most 36 MB.
+APPLY_FILE_MAX_BYTES = 64 << 20
 API_BODY_MAX_BYTES = 64 * 1024  # default size limit of an HTTP request body; a server may set another
 API_HEADER_S = 2.0
 # The longest allowed socket path. unix(7) allows 107 bytes, but a socket is first created under a temporary

@@ -40,9 +40,10 @@ def read(text: str, source: str) -> dict[str, Any]:
 
 def parse(text: str, source: str) -> dict[str, Any]:
     """Parse TOML text. Raises ConfigError."""
-    if deep := _TOO_DEEP.search(text):
-        line = text.count("\n", 0, deep.start()) + 1
-        raise ConfigError(f"{source}: line {line}: a key has more than {KEY_PARTS_MAX} parts")
+    # Search line by line, because one search through a large file would stall all other threads.
+    for number, line in enumerate(text.split("\n"), 1):
+        if line.count(".") >= KEY_PARTS_MAX and _TOO_DEEP.search(line):
+            raise ConfigError(f"{source}: line {number}: a key has more than {KEY_PARTS_MAX} parts")
     try:
         # The added newline makes tomllib give the position of an error in the last line.
         return tomllib.loads(text + "\n")

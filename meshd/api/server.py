@@ -9,6 +9,7 @@ from pathlib import Path
 import trio
 
 from meshd.api.dispatch import Api
+from meshd.config import APPLY_FILE_MAX_BYTES
 from meshd.http.credentials import Access
 from meshd.http.listen import stand
 from meshd.http.server import ApiServer, Server
@@ -17,6 +18,7 @@ from meshd.runtime.watchdog import Loop
 
 # The request size limit. It fits an attach that publishes PUBLISHED_PORTS_MAX ports, each on an IPv6 address.
 BODY_MAX_BYTES = 1 << 20
+APPLY_MAX_BYTES = APPLY_FILE_MAX_BYTES * 4 // 3 + BODY_MAX_BYTES  # the file is sent in base64
 
 SOCKET_NAME = "api.sock"
 SOCKET_MODE = 0o660
@@ -38,7 +40,13 @@ async def open_api(
     mine = {os.getegid(), *os.getgroups()}
     group = readers if readers in mine or os.geteuid() == 0 else None
     standing = stand(str(run_dir / SOCKET_NAME), SOCKET_MODE, group, passed)
-    server = Server(Api(cluster, access).handle, access.may_read, body_max_bytes=BODY_MAX_BYTES, loop=loop)
+    server = Server(
+        Api(cluster, access).handle,
+        access.may_read,
+        body_max_bytes=BODY_MAX_BYTES,
+        larger_body=lambda peer, path: APPLY_MAX_BYTES * (path == "/v1/apply" and access.may_change(peer)),
+        loop=loop,
+    )
     return ApiServer(standing, server)
 
 

@@ -39,6 +39,7 @@ class Owner(Protocol):
     refuse: Callable[[MeshdError], Response]
     log: Any
     body_max_bytes: int
+    larger_body: Callable[[Peer, str], int]
     stopping: bool
 
     def sending(self, response: Response) -> AbstractContextManager[Response]:
@@ -122,7 +123,7 @@ class Connection:
         if b"content-length" in names and b"transfer-encoding" in names:
             raise BadRequest("both Content-Length and Transfer-Encoding given")
         path, query = _target(head.target)
-        body = await self._body(head)
+        body = await self._body(head, self.server.larger_body(self.peer, path) or self.server.body_max_bytes)
         return Request(self.peer, head.method.decode("ascii"), path, query, body)
 
     async def _head(self) -> h11.Request | None:
@@ -143,9 +144,8 @@ class Connection:
         self.bodiless = event.method == b"HEAD"
         return event
 
-    async def _body(self, head: h11.Request) -> bytes:
-        """Read the body, within REQUEST_S and the server's size limit."""
-        limit = self.server.body_max_bytes
+    async def _body(self, head: h11.Request, limit: int) -> bytes:
+        """Read a body of at most ``limit`` bytes within REQUEST_S."""
         too_large = TooLarge(f"request body larger than {limit} bytes")
         for name, value in head.headers:
             if name == b"content-length" and int(value) > limit:

@@ -64,7 +64,8 @@ class Server:
 
     ``handle`` answers requests, and ``refuse`` turns the errors that ``handle`` raises into responses. An
     exception that is not a MeshdError is a bug in meshd, and is logged. ``admits`` decides whether a client
-    may send requests at all. ``loop`` is the watchdog heartbeat of the accept loop.
+    may send requests at all. ``loop`` is the watchdog heartbeat of the accept loop. ``larger_body`` returns
+    the size limit for one client's request to one path, or 0 if ``body_max_bytes`` applies.
     """
 
     def __init__(
@@ -77,6 +78,7 @@ class Server:
         loop: Loop | None = None,
         refuse: Callable[[MeshdError], Response] = error_response,
         body_max_bytes: int = config.API_BODY_MAX_BYTES,
+        larger_body: Callable[[Peer, str], int] = lambda _peer, _path: 0,
         connections: int = CONNECTIONS,
     ) -> None:
         self.handle = handle
@@ -86,6 +88,7 @@ class Server:
         self.refuse = refuse
         self._busy = _canned(refuse(_BUSY))
         self.body_max_bytes = body_max_bytes
+        self.larger_body = larger_body
         self.stopping = False
         self._connections = connections
         self._peer_of = peer_of

@@ -4,8 +4,8 @@ from typing import Annotated, Literal
 
 import msgspec
 
-from meshd.http.route import Call, Made, Query, Route
-from meshd.model import Isolation, Rule
+from meshd.http.route import SWITCH, Call, Made, Query, Route
+from meshd.model import Rule
 from meshd.networks import networks
 from meshd.policy import denied, records, scenes
 from meshd.policy.decide import EGRESS
@@ -23,6 +23,7 @@ TEST = (
     Query("port", "PORT[-PORT][/udp] or icmp. By default, all traffic."),
     Query("network", "The network, if the two selectors leave it open."),
 )
+FUTURE = Query("future", "1: a selector may stand for an endpoint that is not running.", SWITCH)
 
 
 class IsolateRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -61,7 +62,7 @@ class PolicyEntry(msgspec.Struct, frozen=True, rename=FROM_TO):
 class PolicyChange(msgspec.Struct, frozen=True):
     """The rules or isolations that a request added, or that already existed.
 
-    ``warnings`` name hosts where they may not be in force. ``notes`` say if an isolation selects no endpoint.
+    ``warnings`` name hosts where they may not be in force. ``notes`` name selectors that match nothing.
     """
 
     entries: list[PolicyEntry]
@@ -88,8 +89,7 @@ def _show(cluster: Cluster, entry: Entry) -> PolicyEntry:
 
 
 def _made(cluster: Cluster, edited: Edited) -> Made[PolicyChange]:
-    isolations = [each for each in edited.entries if isinstance(each, Isolation)]
-    notes = scenes.unmatched(cluster, isolations) if isolations else []
+    notes = scenes.notes_on(cluster, edited.entries)
     shown = [_show(cluster, each) for each in edited.entries]
     return Made(PolicyChange(shown, edited.warnings, notes), edited.changed)
 
@@ -132,7 +132,8 @@ async def _remove_policy_entry(call: Call) -> PolicyRemoval:
 
 async def _test_policy(call: Call) -> scenes.Judgement:
     """Judge a flow by the policy, without sending a packet."""
-    return scenes.judge(call.cluster, *(call.request.query.get(each.name, "") for each in TEST))
+    source, destination, port, network = (call.request.query.get(each.name, "") for each in TEST)
+    return scenes.judge(call.cluster, source, destination, port, network, future=call.switch("future"))
 
 
 async def _list_denied(call: Call) -> denied.Denials:
@@ -145,6 +146,6 @@ ROUTES = (
     Route("POST", "/v1/policy/isolations", _isolate_endpoints, "policy-isolate"),
     Route("POST", "/v1/policy/rules", _add_rule, "policy-allow"),
     Route("DELETE", "/v1/policy/entries/{id}", _remove_policy_entry, "policy-remove"),
-    Route("GET", "/v1/policy/test", _test_policy, query=TEST),
+    Route("GET", "/v1/policy/test", _test_policy, query=(*TEST, FUTURE)),
     Route("GET", "/v1/policy/denied", _list_denied, query=(NETWORK,)),
 )

@@ -7,14 +7,14 @@ import msgspec
 
 from meshd.dns.server import Resolver
 from meshd.errors import Conflict, NotFound
-from meshd.model import Endpoint, Isolation, NetworkId
+from meshd.model import Endpoint, Isolation, NetworkId, Rule
 from meshd.networks import networks
 from meshd.plan.firewall import isolates_ports
 from meshd.policy import requests
 from meshd.policy.decide import Policy
 from meshd.policy.examine import Outcome, Party, Scene, explain, imagined_note, selector_for, short_id
 from meshd.policy.peers import Role, endpoint_peer
-from meshd.policy.records import Policies
+from meshd.policy.records import Entry, Policies
 from meshd.policy.selectors import (
     ALL_PORTS,
     ICMP,
@@ -28,6 +28,7 @@ from meshd.policy.selectors import (
     parse_selector,
     prefix_of,
 )
+from meshd.policy.unmatched import advice, no_match, unmatched
 from meshd.runtime.cluster import Cluster
 from meshd.services.table import ServiceTable
 from meshd.state import labels
@@ -65,15 +66,20 @@ def resolvers(cluster: Cluster) -> list[bytes]:
     return [ipaddress.ip_address(each).packed for each in cluster.part(Resolver).redirected]
 
 
-def judge(cluster: Cluster, source: str, destination: str, port: str, network: str) -> Judgement:
-    """Answer `policy test`. ``port`` and ``network`` may be "". Raises BadRequest, NotFound, Conflict."""
+def judge(
+    cluster: Cluster, source: str, destination: str, port: str, network: str, *, future: bool = False
+) -> Judgement:
+    """Answer `policy test`. ``port`` and ``network`` may be "". Raises BadRequest, NotFound, Conflict.
+
+    Unless ``future`` is set, a name, service or label selector must match a running endpoint.
+    """
     ends = parse_selector(source), parse_selector(destination)
     ports = parse_port(port) if port else ALL_PORTS
     among = [networks.resolve(cluster, network).id] if network else list(cluster.networks)
     scenes = {id_: scene_of(cluster, id_) for id_ in among}
     homes = [{id_ for id_ in among if _is_on(end, scenes[id_])} for end in ends]
     for end, home in zip(ends, homes, strict=True):
-        if not home and end.form in BY_NAME:
+        if not home and end.form in BY_NAME and not future:
             where = f" on network {network}" if network else ""
             raise NotFound(
                 f"there is no endpoint or service {end.value}{where}", "meshctl endpoint ls lists them"
@@ -87,6 +93,11 @@ def judge(cluster: Cluster, source: str, destination: str, port: str, network: s
             f"the network of {source} and {destination} is not clear", f"add {choices or '--network'}"
         )
     (id_,) = found
+    if not future and (absent := unmatched(ends, scenes[id_].endpoints, scenes[id_].policy.services)):
+        raise NotFound(
+            no_match(cluster.networks.shown(id_) or "", absent) + advice(absent[0]),
+            "to test an endpoint that is not running, add --future",
+        )
     outcomes = scenes[id_].examine(*ends, ports)
     return _judgement(cluster, id_, scenes[id_], outcomes, ends, ports)
 
@@ -111,16 +122,25 @@ def judge_trace(
     return _judgement(cluster, source.network, scene, outcomes, (None, None), ports)
 
 
-def unmatched(cluster: Cluster, isolations: Sequence[Isolation]) -> list[str]:
-    """Return a note if the isolations of one command select no endpoint, as happens after a typing error."""
-    network, selectors = isolations[0].network, {each.selector for each in isolations}
-    if "*" in selectors or network not in cluster.networks:
+def notes_on(cluster: Cluster, entries: Sequence[Entry]) -> list[str]:
+    """Return a note for each selector in the rule or the isolations of one command that matches nothing."""
+    first, network = entries[0], entries[0].network
+    if network not in cluster.networks:
         return []
-    peers = [endpoint_peer(cluster.endpoints[id_]) for id_ in cluster.endpoints.on(network)]
-    if any(matches(selector, peer) for selector in map(parse_selector, selectors) for peer in peers):
+    shown, services = cluster.networks.shown(network) or "", cluster.part(Policies).of(network).services
+    endpoints = (cluster.endpoints[id_] for id_ in cluster.endpoints.on(network))
+    if isinstance(first, Rule):
+        ends = map(parse_selector, (first.source, first.destination))
+        return [
+            f"{no_match(shown, [each])}, so this allows only endpoints that start later{advice(each)}"
+            for each in unmatched(ends, endpoints, services)
+        ]
+    # The isolation of a service has two selectors, and it is enough that one of them matches.
+    selectors = sorted({parse_selector(each.selector) for each in entries if isinstance(each, Isolation)})
+    if unmatched(selectors, endpoints, {}) != selectors:
         return []
-    shown, texts = cluster.networks.shown(network), " or ".join(sorted(selectors))
-    return [f"no endpoint on {shown} matches {texts}, so this isolates only endpoints that start later"]
+    later = "so this isolates only endpoints that start later"
+    return [f"{no_match(shown, selectors)}, {later}{advice(selectors[0])}"]
 
 
 def _is_on(selector: Selector, scene: Scene) -> bool:

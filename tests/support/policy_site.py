@@ -56,8 +56,8 @@ class PolicySite(Site):
             "POST", "policy/rules", {"network": "blue", "from": source, "to": to, "ports": ports}
         )
 
-    async def judge(self, source, to, port=""):
-        return scenes.judge(self.world.hosts[-1], source, to, port, "")
+    async def judge(self, source, to, port="", **flags):
+        return scenes.judge(self.world.hosts[-1], source, to, port, "", **flags)
 
     async def apply(self, text, **flags):
         return await self.ok("POST", "apply", file(text, **flags))

@@ -15,7 +15,7 @@ from meshctl.params import once
 from meshctl.report import warn
 from meshctl.table import escaped
 
-FILE_MAX_BYTES = 750_000  # the base64-encoded file must fit in a 1 MiB request
+FILE_MAX_BYTES = 64 << 20  # the daemon's limit
 APPLY_S = 600.0  # request timeout: a large file is applied in many steps, and each waits for all hosts
 MARKS = {"add": "+", "change": "~", "remove": "-"}
 
@@ -59,7 +59,7 @@ def _read(path: str, name: str) -> bytes:
     except OSError as error:
         raise Failed(f"{name} cannot be read: {reason(error)}; nothing was changed") from None
     if len(content) > FILE_MAX_BYTES:
-        raise Failed(f"{name} is larger than {FILE_MAX_BYTES:,} bytes; nothing was changed", "split the file")
+        raise Failed(f"{name} is larger than {FILE_MAX_BYTES >> 20} MiB; nothing was changed")
     return content
 
 
@@ -80,7 +80,8 @@ def export(invocation: Invocation) -> None:
 
     The output includes this host's bridge networks, but not those of other hosts.
     """
-    found = invocation.client.get("export")
+    found = Client(invocation.socket, timeout_s=APPLY_S).get("export")
+    warn(*found.get("warnings", ()))
     if invocation.output == "json":
         invocation.emit(found, list)
     else:

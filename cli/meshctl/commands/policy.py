@@ -165,15 +165,18 @@ def rm(ctx: click.Context, ids: tuple[str, ...]) -> None:
     help="The port: 5432, 53/udp, 8000-8100, or icmp for ping.  [default: all]",
 )
 @click.option("--network", type=NETWORK, help="The network, if FROM and TO share several.")
+@click.option("--future", is_flag=True, help="Let a selector stand for an endpoint that is not running.")
 @click.pass_context
-def test(ctx: click.Context, source: str, destination: str, port: str | None, network: str | None) -> None:
+def test(
+    ctx: click.Context, source: str, destination: str, port: str | None, network: str | None, future: bool
+) -> None:
     """Tell whether the policy lets FROM connect to TO, without sending a packet.
 
     FROM and TO are selectors or addresses. The exit status is 0 if every such connection is allowed, and 1
-    if any is denied.
+    if any is denied, or if a selector matches no endpoint.
     """
     query = {"from": source, "to": destination, "port": port, "network": network}
-    found = ctx.obj.client.get("policy", "test", **query)
+    found = ctx.obj.client.get("policy", "test", **query, future="1" if future else None)
     ctx.obj.emit(found, lambda: _verdict_lines(found))
     ctx.exit(0 if found["allowed"] else EXIT_FAILED)
 

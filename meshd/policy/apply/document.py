@@ -5,12 +5,13 @@ from typing import NamedTuple
 
 from meshd import config
 from meshd.dns.records import read_address, read_name
+from meshd.errors import BadRequest
 from meshd.model import Rule
 from meshd.policy.apply import tables
 from meshd.policy.apply.lines import Place
 from meshd.policy.apply.tables import Source, Table
-from meshd.policy.requests import rule_of
-from meshd.policy.selectors import ALL_PORTS, Ports, Selector, parse_port, parse_ports, parse_selector
+from meshd.policy.requests import RULES_MAX, check_counts, rule_of
+from meshd.policy.selectors import ALL_PORTS, Form, Ports, Selector, parse_port, parse_ports, parse_selector
 from meshd.services import spec
 from meshd.state.networks.request import NetworkRequest
 
@@ -37,10 +38,15 @@ class Expectation(NamedTuple):
     """A test in the file: a flow that the policy is expected to allow or to drop."""
 
     place: Place
-    source: Selector
-    destination: Selector
+    sources: tuple[Selector, ...]
+    destinations: tuple[Selector, ...]
     ports: Ports
     allow: bool  # True if every matching flow must be allowed, False if every one must be dropped
+    future: bool  # the selectors may stand for endpoints that are not running
+
+    def ends(self) -> tuple[Selector, ...]:
+        """Return the selectors of both ends, without duplicates."""
+        return tuple(dict.fromkeys(self.sources + self.destinations))
 
 
 class Section(NamedTuple):
@@ -52,6 +58,7 @@ class Section(NamedTuple):
     isolate: list[Isolate]
     rules: list[Rule]  # the allow rules; plan.py fills in their network id later
     tests: list[Expectation]
+    selectors: dict[Selector, Place]  # where each selector of a service, isolation or rule first appears
 
 
 class Document(NamedTuple):
@@ -65,6 +72,8 @@ class Document(NamedTuple):
 
 def parse(name: str, content: bytes) -> Document:
     """Parse a file. Raises BadRequest."""
+    if len(content) > config.APPLY_FILE_MAX_BYTES:
+        raise BadRequest(f"{name} is larger than {config.APPLY_FILE_MAX_BYTES >> 20} MiB{tables.UNCHANGED}")
     top = tables.read(name, content)
     if top.text("version", str(FORMAT)) != str(FORMAT):
         raise top.error(f"this version of meshd reads only version = {FORMAT}", "", "version")
@@ -94,14 +103,21 @@ def _section(name: str, table: Table) -> Section:
         parent=table.text("parent") or None,
         mode=table.text("mode") or None,
     )
-    return Section(
-        table.place,
-        request,
-        _services(table.table("service")),
-        [*map(_isolate, table.tables("isolate"))],
-        [*map(_rule, table.tables("allow"))],
-        [*map(_test, table.tables("test"))],
-    )
+    services, isolate = _services(table.table("service")), [*map(_isolate, table.tables("isolate"))]
+    selectors = {
+        Selector(Form.LABELS, ",".join(sorted(each.selector))): (*table.place, "service", name, "select")
+        for name, each in services.items()
+        if each.selector
+    }
+    for each in isolate:
+        selectors.setdefault(parse_selector(each.select), (*each.place, "select"))
+    rules: dict[Rule, None] = {}
+    for entry in table.tables("allow"):
+        rules |= dict.fromkeys(_rules(entry, selectors))
+        with table.source.at(*entry.place):  # check after each entry, because lists multiply
+            check_counts(name, len(rules), 0)
+    tests = [*map(_test, table.tables("test"))]
+    return Section(table.place, request, services, isolate, [*rules], tests, selectors)
 
 
 def _services(services: Table) -> dict[str, spec.Settings]:
@@ -134,27 +150,46 @@ def _isolate(table: Table) -> Isolate:
     return Isolate(table.place, select, ingress, egress, table.flag("audit"))
 
 
-def _rule(table: Table) -> Rule:
+def _rules(table: Table, selectors: dict[Selector, Place]) -> list[Rule]:
+    """Return a rule for each pair of ``from`` and ``to``, and add their places to ``selectors``."""
     table.only("from", "to", "ports", required=("from", "to"))
-    source, destination, ports = _selector(table, "from"), _selector(table, "to"), table.texts("ports")
+    (sources, destinations), ports = _ends(table), table.texts("ports")
     if "ports" in table.values and not ports:
         raise table.error("the list is empty", "list ports, or delete the key to allow all traffic", "ports")
     with table.source.at(*table.place, "ports"):
         parse_ports(ports)
+    for key, ends in (("from", sources), ("to", destinations)):
+        for each in ends.values():
+            selectors.setdefault(each, (*table.place, key))
     with table.source.at(*table.place):
-        return rule_of(b"", str(source), str(destination), ports)
+        return [rule_of(b"", source, to, ports) for source in sources for to in destinations]
 
 
 def _test(table: Table) -> Expectation:
-    table.only("from", "to", "port", "expect", required=("from", "to", "expect"))
+    table.only("from", "to", "port", "expect", "future", required=("from", "to", "expect"))
     port, expect = table.text("port"), table.text("expect").lower()
     if expect not in ("allow", "deny"):
         raise table.error(f'expected "allow" or "deny", but found {expect[:80]!r}', "", "expect")
     with table.source.at(*table.place, "port"):
         ports = parse_port(port) if port else ALL_PORTS
-    return Expectation(
-        table.place, _selector(table, "from"), _selector(table, "to"), ports, expect == "allow"
-    )
+    sources, destinations = (tuple(each.values()) for each in _ends(table))
+    return Expectation(table.place, sources, destinations, ports, expect == "allow", table.flag("future"))
+
+
+def _ends(table: Table) -> tuple[dict[str, Selector], dict[str, Selector]]:
+    """Return the selectors under ``from`` and under ``to``, each by its text in the file."""
+    found: tuple[dict[str, Selector], dict[str, Selector]] = {}, {}
+    for key, ends in zip(("from", "to"), found, strict=True):
+        is_list = isinstance(table.values[key], list)
+        for index, text in enumerate(table.texts(key)):
+            with table.source.at(*table.place, key, *([index] if is_list else [])):
+                ends[text] = parse_selector(text)
+        if not ends:
+            raise table.error("the list is empty", 'list selectors, or write "*" for everything', key)
+    if (pairs := len(found[0]) * len(found[1])) > RULES_MAX:
+        hint = "give endpoints a common label, and select that"
+        raise table.error(f"from and to make {pairs} pairs, and the limit is {RULES_MAX}", hint)
+    return found
 
 
 def _selector(table: Table, key: str) -> Selector:

@@ -2,7 +2,9 @@
 
 from collections.abc import Iterable, Iterator, Mapping
 
+from meshd.config import APPLY_FILE_MAX_BYTES
 from meshd.model import Isolation, Network, text_ip
+from meshd.policy import requests
 from meshd.policy.apply.document import FORMAT, SWITCHES
 from meshd.policy.apply.lines import key, quoted
 from meshd.policy.apply.order import State
@@ -23,6 +25,19 @@ def export(networks: Iterable[Present], dns: Mapping[str, Iterable[bytes]]) -> s
     if dns:
         lines += ["", "[dns]", *_assignments({name: sorted(map(text_ip, dns[name])) for name in sorted(dns)})]
     return "\n".join(lines) + "\n"
+
+
+def exceeded_limits(networks: Iterable[Present], text: str) -> Iterator[str]:
+    """Say which limits would make `apply` refuse an export. Merged partitions can exceed those on counts."""
+    if len(text.encode()) > APPLY_FILE_MAX_BYTES:
+        yield f"the file is larger than {APPLY_FILE_MAX_BYTES >> 20} MiB, which is the most that apply reads"
+    for each in networks:
+        rules, isolations = len(each.policy.rules), len(each.policy.isolations)
+        if rules > requests.RULES_MAX or isolations > requests.ISOLATIONS_MAX:
+            yield (
+                f"network {each.network.name} has {rules} rules and {isolations} isolations, but apply "
+                f"accepts at most {requests.RULES_MAX} and {requests.ISOLATIONS_MAX}"
+            )
 
 
 def _section(present: Present) -> Iterator[str]:

@@ -3,22 +3,31 @@
 import re
 import tomllib
 from collections import Counter
+from collections.abc import Mapping
+
+from meshd.toml import INLINE_PARTS_MAX
 
 Place = tuple[str | int, ...]
 """The path to a value in a TOML document, as a sequence of keys and array indices."""
 
+_BARE_KEY = re.compile(r"[A-Za-z0-9_-]+")
+_PLAIN = re.compile(r"[\w ,./:=*-]*", re.ASCII)
 _TOKEN = re.compile(
     r'''\#[^\n]*|"""(?:\\.|[^\\])*?"{3,5}|'{3}.*?'{3,5}|"(?:\\.|[^"\\])*"|'[^']*'|[^\s\#"'\[\]{}=,]+|\S|\n''',
     re.DOTALL,
 )
 
 
-def line_of(text: str, place: Place) -> int:
-    """Return the line number of the value at ``place`` in ``text``, which must be valid TOML.
+def lines_of(text: str) -> dict[Place, int]:
+    """Return the first line of each key and array entry in ``text``, which must be valid TOML."""
+    return _Scanner(text).lines
+
+
+def line_of(lines: Mapping[Place, int], place: Place) -> int:
+    """Return the line number of the value at ``place``, given the result of ``lines_of``.
 
     If the value is absent, return the line of the nearest enclosing table or array, or 0 if there is none.
     """
-    lines = _Scanner(text).lines
     return next((lines[place[:end]] for end in range(len(place), 0, -1) if place[:end] in lines), 0)
 
 
@@ -30,13 +39,16 @@ def dotted(place: Place) -> str:
 
 def key(text: str) -> str:
     """Return a TOML key, quoted if necessary."""
-    return text if re.fullmatch(r"[A-Za-z0-9_-]+", text) else quoted(text)
+    return text if _BARE_KEY.fullmatch(text) else quoted(text)
 
 
 def quoted(text: str) -> str:
     """Format ``text`` as a quoted TOML string."""
-    escaped = (f"\\{c}" if c in '"\\' else c if c.isprintable() else f"\\U{ord(c):08X}" for c in text)
-    return f'"{"".join(escaped)}"'
+    if not _PLAIN.fullmatch(text):
+        text = "".join(f"\\{c}" if c in '"\\' else c if c.isprintable() else f"\\U{ord(c):08X}" for c in text)
+    if text.count(".") >= INLINE_PARTS_MAX:  # or toml.parse might take the text for an overlong dotted key
+        text = text.replace(".", "\\u002E")
+    return f'"{text}"'
 
 
 class _Scanner:
@@ -47,7 +59,8 @@ class _Scanner:
         self._tokens: list[tuple[str, int]] = []  # (token, line number), in reverse order
         self._lengths: Counter[Place] = Counter()  # entries seen so far in each array of tables
         line = 1
-        for token in _TOKEN.findall(text + "\n"):
+        for match in _TOKEN.finditer(text + "\n"):
+            token = match[0]
             if not token.startswith("#"):
                 self._tokens.append((token, line))
             line += token.count("\n")
@@ -75,6 +88,8 @@ class _Scanner:
         text = ""
         while not self._skip(end):
             text += self._tokens.pop()[0]
+        if _BARE_KEY.fullmatch(text):
+            return [text]
         parts: list[str] = []
         nested: object = tomllib.loads(f"{text} = 0")
         while isinstance(nested, dict):

@@ -1,4 +1,4 @@
-"""Compares a file with the cluster's state, validates the differences and runs the file's tests. No I/O."""
+"""Compares a file with the cluster's state, and validates the differences. No I/O."""
 
 import ipaddress
 from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
@@ -13,8 +13,7 @@ from meshd.plan import recovered
 from meshd.policy import records, requests
 from meshd.policy.apply.document import Document, Section
 from meshd.policy.apply.order import State, missing
-from meshd.policy.apply.tables import UNCHANGED, Source
-from meshd.policy.examine import Scene, explain, imagined_note
+from meshd.policy.apply.tables import Source
 from meshd.policy.served import served
 from meshd.services import spec
 from meshd.state.addresses.layout import parse_address
@@ -22,7 +21,6 @@ from meshd.state.networks.matching import differences
 from meshd.state.networks.request import NetworkRequest, check_labels
 from meshd.state.networks.subnets import choose_gateways, parse_prefix
 
-FAILURES_SHOWN = 20
 # The TOML keys of the service settings that the file names differently.
 SETTING_KEYS = {"selector": "select", "published": "publish"}
 
@@ -233,33 +231,6 @@ def check_published(document: Document, targets: Iterable[Target]) -> None:
                             f"{both} would publish {port.port}/{port.protocol}",
                             "choose another host port",
                         )
-
-
-def run_tests(document: Document, targets: Mapping[str, Target], resolvers: Sequence[bytes]) -> int:
-    """Run the file's tests on the future policy. Return how many ran, or raise Conflict if any fails."""
-    failures, count = [], 0
-    for name, section in document.networks.items():
-        if not section.tests:
-            continue
-        present, services, policy = targets[name][:3]
-        published = {service: settings.published for service, settings in services.items()}
-        scene = Scene(present.network, policy.policy(), present.endpoints, resolvers, published)
-        for test in section.tests:
-            count += 1
-            with document.source.at(*test.place):
-                outcomes = scene.examine(test.source, test.destination, test.ports, direct=not test.allow)
-            wrong = next((each for each in outcomes if each.verdict.allowed != test.allow), None)
-            if wrong is not None:
-                note = imagined_note([wrong])
-                found = f"expected {'allow' if test.allow else 'deny'}, but {explain(wrong)}"
-                failures.append((test.place, f"{found} ({note})" if note else found))
-    if failures:
-        first, *others = (
-            f"{document.source.where(place)}: {text}" for place, text in failures[:FAILURES_SHOWN]
-        )
-        what = f"{first}; {len(failures)} of {count} test{'s' * (count > 1)} failed{UNCHANGED}"
-        raise Conflict(what, "these failed too:" if others else "", code="test-failed", lines=others)
-    return count
 
 
 def check_unused(present: Present, users: Sequence[str]) -> None:

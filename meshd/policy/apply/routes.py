@@ -9,7 +9,7 @@ from meshd.dns.records import StaticNames
 from meshd.http.route import Call, Route
 from meshd.policy.apply import document, survey
 from meshd.policy.apply.execute import execute
-from meshd.policy.apply.export import export
+from meshd.policy.apply.export import exceeded_limits, export
 from meshd.policy.apply.plan import Difference
 from meshd.policy.editor import Editor
 
@@ -33,9 +33,10 @@ class Applied(msgspec.Struct, frozen=True):
 
 
 class Exported(msgspec.Struct, frozen=True):
-    """The text of a file for POST /v1/apply."""
+    """The text of a file for POST /v1/apply. ``warnings`` say if it exceeds a limit of that route."""
 
     toml: str
+    warnings: list[str] = []
 
 
 async def _apply_file(call: Call, body: ApplyRequest) -> Applied:
@@ -47,14 +48,15 @@ async def _apply_file(call: Call, body: ApplyRequest) -> Applied:
         warnings = await execute(call.cluster, plan) if changes and not body.dry_run else []
     if parsed.empty:
         warnings.append(f"{body.name} is empty")
-    return Applied(changes, plan.tests, body.dry_run, warnings)
+    return Applied(changes, plan.checked.passed, body.dry_run, plan.checked.warnings + warnings)
 
 
 async def _export_file(call: Call) -> Exported:
     """Write the networks, services, DNS records and policy as a file."""
     async with call.cluster.part(Editor).lock:  # a running `apply` has temporary rules: don't export them
         present, dns = [*survey.present(call.cluster)], dict(call.cluster.part(StaticNames))
-    return Exported(await trio.to_thread.run_sync(export, present, dns))
+    text = await trio.to_thread.run_sync(export, present, dns)
+    return Exported(text, [*exceeded_limits(present, text)])
 
 
 ROUTES = (

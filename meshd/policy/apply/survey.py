@@ -11,7 +11,7 @@ from meshd.errors import Conflict
 from meshd.model import Item, Network, NetworkId, Version
 from meshd.networks import adopted, networks, removal, update
 from meshd.policy import enforceable, scenes
-from meshd.policy.apply import plan
+from meshd.policy.apply import checks, plan
 from meshd.policy.apply.document import Document, Section
 from meshd.policy.apply.order import State, missing
 from meshd.policy.apply.plan import Difference, Present, Target
@@ -34,7 +34,7 @@ class Plan(NamedTuple):
     targets: list[Target]  # networks are created in this order
     dns_add: list[tuple[str, bytes]]
     dns_remove: list[tuple[str, bytes]]
-    tests: int  # the number of tests in the file, all of which have passed
+    checked: checks.Checked  # the result of the file's tests, none of which has failed
 
     def differences(self) -> list[Difference]:
         """List the changes, network by network."""
@@ -87,10 +87,10 @@ async def make_plan(cluster: Cluster, document: Document, *, prune: bool) -> Pla
         with source.at(*section.place, "subnets"):
             _claim_added(cluster, targets[name], claims)
     plan.check_published(document, targets.values())
-    tests = await trio.to_thread.run_sync(plan.run_tests, document, targets, scenes.resolvers(cluster))
+    checked = await trio.to_thread.run_sync(checks.check, document, targets, scenes.resolvers(cluster))
     await _check_hosts(cluster, document, targets)
     return Plan(
-        [*targets.values()], *plan.dns_changes(document.dns, cluster.part(StaticNames), prune=prune), tests
+        [*targets.values()], *plan.dns_changes(document.dns, cluster.part(StaticNames), prune=prune), checked
     )
 
 

@@ -3,25 +3,32 @@
 import difflib
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Any, NamedTuple
+from dataclasses import dataclass
+from functools import cached_property
+from typing import Any
 
 from meshd import text as texts
 from meshd import toml
 from meshd.errors import BadRequest, ConfigError, Conflict, MeshdError, Unavailable
-from meshd.policy.apply.lines import Place, dotted, line_of
+from meshd.policy.apply.lines import Place, dotted, line_of, lines_of
 
 UNCHANGED = "; nothing was changed"
 
 
-class Source(NamedTuple):
+@dataclass(frozen=True)
+class Source:
     """A file's name and text."""
 
     name: str
     text: str
 
+    @cached_property
+    def _lines(self) -> dict[Place, int]:
+        return lines_of(self.text)
+
     def where(self, place: Place) -> str:
         """Format a value's location for an error message, like mesh.toml:12: network.blue.allow[2]."""
-        line = line_of(self.text, place)
+        line = line_of(self._lines, place) if place else 0
         return f"{self.name}{f':{line}' if line else ''}{f': {dotted(place)}' if place else ''}"
 
     @contextmanager

@@ -103,8 +103,8 @@ def test_a_file_from_windows_opens_a_service_to_one_caller(lab3, overlay, shop, 
 
     file.write_text(text.replace('"web"', f'"{LAN_V4}"'))
     assert f"error: {file}:7: " in run(first, f"apply -f {file}", 1)
-    file.write_text(run(lab3.hosts[2], "export"))
-    assert run(first, f"apply -f {file} --prune") == "no changes\n"
+    file.write_text(run(lab3.hosts[2], "export") + "#" * (2 << 20))  # larger than any other request may be
+    assert run(first, f"apply -f {file} --prune").startswith("no changes\n")
 
 
 @pytest.mark.long

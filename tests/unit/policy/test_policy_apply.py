@@ -7,7 +7,7 @@ import pytest
 
 from meshd.errors import Unavailable
 from meshd.model import Kind
-from meshd.policy import scenes
+from meshd.policy import requests, scenes
 from meshd.services.table import ServiceTable
 from tests.support.attaching import made
 from tests.support.policy_site import PolicySite, file
@@ -73,13 +73,15 @@ async def test_the_manuals_example_prints_what_the_manual_says_and_a_second_run_
     printed = [f"+ {each['kind']} {each['name']}: {each['detail']}" for each in applied["changes"]]
     assert printed == re.findall(r"^    (\+ .*)", MANUAL, re.MULTILINE)
     written = len(site.cluster.disk.batches)
-    assert await site.apply(EXAMPLE, prune=True) == {
-        "changes": [],
-        "tests": 2,
-        "dry_run": False,
-        "warnings": [],
-    }
+    assert not changes(await site.apply(EXAMPLE, prune=True))
     assert len(site.cluster.disk.batches) == written
+    assert (applied["tests"], applied["warnings"]) == (
+        0,
+        re.findall(r"^    warning: (.*)", MANUAL, re.MULTILINE)[:2],
+    )
+    for name in ("web", "db"):
+        await site.run(name, network="shop", app=name)
+    assert await site.apply(EXAMPLE) == {"changes": [], "tests": 2, "dry_run": False, "warnings": []}
 
 
 async def test_an_export_changes_nothing_here_and_recreates_everything_elsewhere(site):
@@ -116,6 +118,10 @@ async def test_a_file_is_read_however_it_was_saved(site, encoding, newline):
         (BLUE + "[[network.blue.allow]]\nfrom = 'a'\nto = 'b c'", "5: network.blue.allow[1].to", "not a selector"),
         (BLUE + "allow = {from='a', to='b', ports=[]}", "3: network.blue.allow.ports", "empty"),
         (BLUE + "allow = {from='a', to='b', ports=['80\u201390']}", "3: network.blue.allow.ports[1]", "U+2013"),
+        (BLUE + "allow = {from=[], to='b'}", "3: network.blue.allow.from", "empty"),
+        (BLUE + "allow = {from='a', to=['b',\n'c d']}", "4: network.blue.allow.to[2]", "not a selector"),
+        (BLUE + "allow = {from=['a', 'host'], to='outside'}", "3: network.blue.allow", "no effect"),
+        (BLUE + f"allow = {{from={[*range(200)]}, to={[*range(101)]}}}", "3: network.blue.allow", "20200 pairs"),
         (BLUE + "isolate = [{ingress = false}]", "3: network.blue.isolate[1]", "neither"),
         (BLUE + "isolate = [{select = 'outside'}]", "3: network.blue.isolate[1]", "cannot be isolated"),
         (BLUE + "driver = 'macvlan'\nisolate = [{}]", "4: network.blue.isolate[1]", "macvlan"),
@@ -154,6 +160,24 @@ async def test_a_failing_test_stops_everything_and_judges_the_running_endpoints(
         "mesh.toml:6: network.blue.test[2]: expected deny, but outside to db, 5432/tcp"
     )
     assert (await site.apply(text % "app=web"))["tests"] == 2
+
+
+async def test_lists_stand_for_every_pair(site):
+    await site.shop()
+    text = BLUE + "isolate = {}\nallow = {from=['web', 'cache', 'WEB'], to=['db', 'web'], ports=80}\n"
+    text += "test = {from=%s, to=['db', 'web'], port=80, expect='allow'}"
+    assert "db to db, 80/tcp" in (await error(site, text % ["web", "db"]))["what"]
+    assert (await site.apply(text % ["web", "cache"]))["tests"] == 1
+    assert {(each["from"], each["to"]) for each in await site.ok("GET", "policy") if each["from"]} == {
+        ("web", "db"), ("web", "web"), ("cache", "db"), ("cache", "web"),
+    }  # fmt: skip
+
+
+async def test_an_export_that_exceeds_a_limit_says_so(site, monkeypatch):
+    await site.apply(EXAMPLE)
+    assert not (await site.ok("GET", "export"))["warnings"]
+    monkeypatch.setattr(requests, "RULES_MAX", 1)
+    assert "shop has 2 rules" in (await site.ok("GET", "export"))["warnings"][0]
 
 
 async def test_only_prune_removes_what_the_file_does_not_mention(site):

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshd.policy.apply.lines import dotted, key, line_of, quoted
+from meshd.policy.apply.lines import dotted, key, line_of, lines_of, quoted
 
 TEXT = """\
 # [a] comment = "with tokens"
@@ -44,7 +44,7 @@ y = ''"""
 )
 def test_a_value_is_found_on_its_line_and_a_missing_one_at_its_parent(place, line):
     assert tomllib.loads(TEXT)
-    assert line_of(TEXT, place) == line
+    assert line_of(lines_of(TEXT), place) == line
 
 
 def test_a_place_is_written_as_the_file_would_write_it():
@@ -55,4 +55,4 @@ def test_a_place_is_written_as_the_file_would_write_it():
 def test_any_key_and_string_survive_quoting(name, value):
     text = f"\n{key(name)} = {quoted(value)}"
     assert tomllib.loads(text) == {name: value}
-    assert line_of(text, (name,)) == 2
+    assert line_of(lines_of(text), (name,)) == 2

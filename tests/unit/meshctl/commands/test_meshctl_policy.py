@@ -3,6 +3,7 @@
 import pytest
 
 from meshctl.commands import apply
+from meshd.config import APPLY_FILE_MAX_BYTES
 from tests.support.answers_policy import DENIED, ENTRIES
 
 
@@ -41,6 +42,8 @@ def test_an_option_that_would_be_ignored_is_refused(daemon, meshctl, line):
 def test_apply_sends_nothing_if_the_file_is_missing_or_too_large(daemon, meshctl, tmp_path):
     file = tmp_path / "mesh.toml"
     assert f"{file} cannot be read" in meshctl("apply", "-f", str(file)).stderr
-    file.write_bytes(b"#" * (apply.FILE_MAX_BYTES + 1))
+    with file.open("wb") as sparse:
+        sparse.truncate(APPLY_FILE_MAX_BYTES + 1)
+    assert apply.FILE_MAX_BYTES == APPLY_FILE_MAX_BYTES
     assert "is larger than" in meshctl("apply", "-f", str(file)).stderr
     assert not daemon.asked()

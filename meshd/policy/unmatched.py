@@ -1,0 +1,50 @@
+"""Finds the selectors that match no endpoint, as happens after a typing error. No I/O."""
+
+from collections.abc import Iterable, Mapping
+
+from meshd.model import Endpoint
+from meshd.policy.peers import Role, endpoint_peer
+from meshd.policy.rules import Served
+from meshd.policy.selectors import Form, Selector, SelectorIndex
+
+BY_IDENTITY = (Form.LABELS, Form.NAME, Form.NAME_OR_SERVICE)
+
+
+def unmatched(
+    selectors: Iterable[Selector], endpoints: Iterable[Endpoint], services: Mapping[str, Served]
+) -> list[Selector]:
+    """Return those of ``selectors`` that name labels, an endpoint or a service, but match no endpoint."""
+    meanings = {each: _meanings(each, services) for each in selectors if each.form in BY_IDENTITY}
+    index = SelectorIndex()
+    for each in {each for found in meanings.values() for each in found}:
+        index.count(each, 1)
+    used = {each for endpoint in endpoints if meanings for each in index.matching(endpoint_peer(endpoint))}
+    return [selector for selector, found in meanings.items() if used.isdisjoint(found)]
+
+
+def _meanings(selector: Selector, services: Mapping[str, Served]) -> list[Selector]:
+    if selector.form is not Form.NAME_OR_SERVICE:
+        return [selector]
+    service = services.get(selector.value)
+    return [Selector(Form.NAME, selector.value), *([service.backends] if service else [])]
+
+
+def has_containers(endpoints: Iterable[Endpoint]) -> bool:
+    """Return whether there is an endpoint that a selector could match. The hosts' own do not count."""
+    return any(endpoint_peer(each).role is Role.ENDPOINT for each in endpoints)
+
+
+def no_match(network: str, selectors: Iterable[Selector]) -> str:
+    """Say that selectors match no endpoint."""
+    return f"no endpoint on {network} matches {' or '.join(map(str, selectors))}"
+
+
+def advice(selector: Selector) -> str:
+    """Return "; " and a tip if a selector looks like a common mistake, or else ""."""
+    if selector.form is not Form.NAME_OR_SERVICE:
+        return ""
+    if selector.value in ("all", "any"):
+        return "; to select everything, write *"
+    if "." in selector.value:
+        return "; an endpoint's name is written without its network or domain"
+    return ""
