@@ -14,7 +14,7 @@ from contextlib import AbstractContextManager
 from meshd.errors import KernelError
 from meshd.model import Attachment, Endpoint, EndpointId
 from meshd.plan import elements
-from meshd.plan.elements import Element, SetSpec, Value
+from meshd.plan.elements import Element, Elements, SetSpec, Value
 
 Changes = dict[Element, bytes | None]
 """The new data of each changed nftables set element, or None if the element is no longer wanted."""
@@ -116,6 +116,17 @@ class Ruleset:
 
         A subclass can override this method and ``put`` some of those elements, so that they are not deleted.
         """
+
+    def starting(self, read: Callable[[str], Elements]) -> Elements:
+        """Return elements for the learned sets of tables that are about to be created. By default, none.
+
+        ``read`` returns the elements of a set in the tables that they replace. Runs in the kernel thread.
+        """
+        return {}
+
+    def guards(self, id_: EndpointId) -> bool:
+        """Return whether the attach of an endpoint must fail if the kernel refuses the tables."""
+        return True
 
     def _changed(self) -> None:
         self.active = True

@@ -331,7 +331,7 @@ class NetworkElements:
     def _elements(self, opening: Opening) -> Mapping[Element, bytes]:
         (port, way, _), peers, (_, _, ports) = opening
         key, number = self._ruleset.key, self._number_of[peers]
-        found = [key("related", port, number)]
+        found = []
         if not ports.protocol:
             found.append(key(f"all_{way}", port, number))
         elif ports.protocol == ICMP:

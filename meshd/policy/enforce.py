@@ -3,6 +3,7 @@
 import contextlib
 import sys
 from collections import Counter
+from pathlib import Path
 
 from meshd import shell
 from meshd.alarms import AlarmKind
@@ -14,8 +15,10 @@ from meshd.model import Endpoint, Grant, Isolation, Kind, text_id
 from meshd.plan import names
 from meshd.plan.elements import Element, Usage
 from meshd.policy.chains import OUTCOMES, OVERFLOW
+from meshd.policy.connections import Connections
 from meshd.policy.records import Policies
-from meshd.policy.tables import DENIED_SETS, DIRECTIONS, Denied, PolicyTables, parse_denied, port_of
+from meshd.policy.tables import DENIED_SETS, DIRECTIONS, Denied, PolicyTables, parse_denied
+from meshd.policy.tracker import Tracker
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.hooks import Hooks, Job
 from meshd.state.store import Change
@@ -24,9 +27,6 @@ REFUSED = AlarmKind("policy-refused", check="policy", fatal=True)
 LOST = AlarmKind("policy-lost", check="policy")
 FULL = AlarmKind("policy-flows-full", check="policy")
 
-# How often meshd deletes the client and server ports that the kernel recorded for formerly isolated
-# endpoints.
-PRUNE_S = 600.0
 # How long the alarm policy-flows-full stays raised after a flow last failed to fit into the nftables sets.
 FULL_SHOWN_S = 300.0
 
@@ -92,17 +92,6 @@ class Enforcer:
                 self._full_at = cluster.now()
         self._last_read = counters
 
-    async def prune(self) -> None:
-        """Delete the TCP client and server ports that the kernel recorded for formerly isolated endpoints.
-
-        Raises KernelError.
-        """
-        reconciler, tables = self._cluster.reconciler, self.tables
-        for name in ("serving", "calling") if tables.ports else ():
-            found = await reconciler.learned(tables, name)
-            kept = {port.name for port in tables.ports.values()}.union(*tables.lost.values())
-            await reconciler.unlearn(tables, [each for each in found if port_of(each) not in kept])
-
     def _update_alarms(self) -> None:
         cluster, error, refused, lost, full = self._cluster, self.tables.error, None, None, None
         if error is not None:
@@ -123,7 +112,8 @@ class Enforcer:
         if cluster.now() - self._full_at < FULL_SHOWN_S:
             table = f"{names.table(cluster.settings.vxlan.port)}_{self.tables.name}"
             full = FULL(
-                "isolated endpoints have more flows than this host can remember, so some replies are dropped",
+                "isolated endpoints have more flows than this host can remember, so some are forgotten early "
+                "or dropped",
                 "stop the container that opens them; to count the flows by endpoint id",
                 remedy=f"nft list table bridge {table} | grep -oP '\"{names.VETH}\\K\\w+' "
                 "| sort | uniq -c | sort -rn | head",
@@ -135,6 +125,9 @@ class Enforcer:
 def _hooks(cluster: Cluster) -> Hooks:
     enforcer = Enforcer(cluster, cluster.part(Policies))
     tables = enforcer.tables
+    table = f"{names.table(cluster.settings.vxlan.port)}_{tables.name}"
+    copy = Connections(table, Path(cluster.settings.host.run_dir) / "connections")
+    tables.restore, tracker = copy.starting, Tracker(cluster.reconciler, tables, copy)
     cluster.part(Resolver).listeners.append(tables.set_resolvers)
     tables.unadopted = lambda: {
         port: each.network
@@ -145,6 +138,10 @@ def _hooks(cluster: Cluster) -> Hooks:
     def endpoint_changed(change: Change) -> None:
         for network in {each.network for each in (change.former, change.body) if isinstance(each, Endpoint)}:
             tables.endpoint_changed(change.key.id, network)
+        if isinstance(former := change.former, Endpoint):
+            now = change.body
+            kept = now.ips if isinstance(now, Endpoint) and now.created_ms == former.created_ms else ()
+            tracker.address_released({*former.ips} - {*kept})
 
     def attachment_changed(change: Change) -> None:
         tables.endpoint_changed(change.key.id, None)
@@ -171,8 +168,8 @@ def _hooks(cluster: Cluster) -> Hooks:
             Kind.ATTACHMENT: attachment_changed,
             Kind.GRANT: grant_changed,
         },
-        tasks=[enforcer.start],
-        jobs=[Job(enforcer.maintain), Job(enforcer.prune, needs_sync=True, every_s=PRUNE_S)],
+        tasks=[enforcer.start, tracker.run],
+        jobs=[Job(enforcer.maintain)],
     )
 
 

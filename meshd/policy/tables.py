@@ -2,6 +2,7 @@
 
 import contextlib
 import ipaddress
+import itertools
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import NamedTuple
@@ -10,7 +11,7 @@ from meshd.model import Attachment, Endpoint, EndpointId, HostId, Network, Netwo
 from meshd.plan import names
 from meshd.plan.elements import Element, Elements, Usage, key_fields
 from meshd.plan.rulesets import Ruleset
-from meshd.policy.chains import CHAINS, FAMILY, IN, OUT, OUTCOMES, SETS
+from meshd.policy.chains import CHAINS, IN, OUT, OUTCOMES, SETS
 from meshd.policy.classes import ClassNumbers, Index, NetworkElements, Side, version_of
 from meshd.policy.decide import EGRESS, INGRESS, Mode
 from meshd.policy.peers import endpoint_peer
@@ -30,7 +31,7 @@ class Port(NamedTuple):
 
 
 class PolicyTables(Ruleset):
-    """The nftables table ``bridge meshd_policy``, which exists while this host has an isolated endpoint.
+    """The nftables tables ``meshd_policy``, which exist while this host has an endpoint on a bridge.
 
     The constructor takes the cluster's lookup tables themselves, not copies. Reported changes are collected,
     and become nftables set elements just before the next kernel write. So a burst of records costs one
@@ -45,7 +46,7 @@ class PolicyTables(Ruleset):
         endpoints: EndpointIndex,
         attachments: Mapping[EndpointId, Attachment],
     ) -> None:
-        super().__init__("policy", SETS, {FAMILY: CHAINS}, on_attach=self._attaching)
+        super().__init__("policy", SETS, CHAINS, on_attach=self._attaching)
         self.ports: dict[EndpointId, Port] = {}
         self.leaving: set[str] = set()
         """The bridge ports of removed endpoints. They stay isolated until ``port_deleted`` is called."""
@@ -55,6 +56,10 @@ class PolicyTables(Ruleset):
         """The networks for which this host has an isolation record, even a tombstone."""
         self.unadopted: Callable[[], Mapping[str, NetworkId]] = dict
         """Returns the bridge ports that run on a network of which no host has a record."""
+        self.tracked = False
+        """Whether the rules track connections, which they do while any endpoint has a bridge port."""
+        self.restore: Callable[[Callable[[str], Elements], set[str]], Elements] = lambda *_: {}
+        """Returns the tracked connections that new tables start with (Connections.starting)."""
         self._me = me
         self._policies = policies
         self._networks = networks
@@ -71,6 +76,15 @@ class PolicyTables(Ruleset):
         self._resolvers: tuple[str, ...] = ()
         self._put_resolvers: tuple[str, ...] = ()
         policies.listeners.append(self._policy_changed)
+        self.defer(self._put_tracking)
+
+    def starting(self, read: Callable[[str], Elements]) -> Elements:
+        """Return the tracked connections that new tables start with."""
+        return self.restore(read, {port.name for port in [*self.ports.values()]})
+
+    def guards(self, id_: EndpointId) -> bool:
+        """Return whether a new endpoint's network has isolated endpoints here, whose rules must know it."""
+        return self._coming[id_][0].network in self._elements
 
     def endpoint_changed(self, id_: EndpointId, network: NetworkId | None) -> None:
         """Note that the record or the attachment of an endpoint on ``network`` has changed."""
@@ -79,6 +93,8 @@ class PolicyTables(Ruleset):
             self._put_peer(network, id_, endpoint if endpoint and endpoint.network == network else None)
             self._flush_soon(network)
         local = endpoint is not None and endpoint.host == self._me
+        if self.tracked != self._has_ports():
+            self.defer(self._put_tracking)
         if id_ in self.ports or (local and endpoint and self._policies.of(endpoint.network).isolations):
             self._stale_ports.add(id_)
             self.defer(self._flush)
@@ -132,6 +148,14 @@ class PolicyTables(Ruleset):
                 if network in self.recorded or network not in self._networks:
                     del self.lost[network]
 
+    def _has_ports(self) -> bool:
+        attachments = itertools.chain((each for _, each in self._coming.values()), self._attachments.values())
+        return any(each.host_if.startswith(names.VETH) for each in attachments)
+
+    def _put_tracking(self) -> None:
+        self.tracked = self._has_ports()
+        self.put("tracking", {self.key("tracking", 1): b""} if self.tracked else {})
+
     def _running(self) -> dict[str, NetworkId]:
         """Map the bridge port of each local container to its network."""
         known = ((at.host_if, self._endpoints.get(id_)) for id_, at in self._attachments.items())
@@ -141,7 +165,7 @@ class PolicyTables(Ruleset):
         """Return whether an nftables set element found at start-up is part of ``network``'s lost policy."""
         if port := port_of(element):
             return port in self.lost[network]
-        if element.set == "macs" or element.set.startswith(("resolvers", "checkers")):
+        if element.set in ("macs", "tracking") or element.set.startswith(("resolvers", "checkers")):
             return True
         ip = ipaddress.ip_address(key_fields(element, SETS)[0])
 
@@ -246,8 +270,11 @@ class PolicyTables(Ruleset):
         if enforced:
             wanted.append(self.key("macs", endpoint.mac))
             wanted += (self.key(f"addresses{version_of(ip)}", ip) for ip in endpoint.ips)
+        if isolated:
+            wanted += (self.key(f"selves{version_of(ip)}", name, ip) for ip in endpoint.ips)
+        gateway = {self.key("gateways", name): names.gateway_mac(endpoint.network)} if enforced else {}
         self.leaving.discard(name)
-        self.put(name, dict.fromkeys(wanted, b""))
+        self.put(name, dict.fromkeys(wanted, b"") | gateway)
         sides = (Side(name, way, endpoint_peer(endpoint, ip)) for way in isolated for ip in endpoint.ips)
         return Port(name, endpoint.network, frozenset(sides)) if isolated else None
 

@@ -297,7 +297,7 @@ class Reconciler:
             if changed := self._rulesets.attach(hooks, id_, endpoint, attachment):
                 await self.settled()
             for ruleset in changed:
-                if ruleset.error is not None:
+                if ruleset.error is not None and ruleset.guards(id_):
                     raise ruleset.error
             self._coming[id_] = _Coming(endpoint, attachment, spec, self._marked + 1)
             self._mark_endpoint(endpoint.network, id_)

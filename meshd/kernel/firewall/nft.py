@@ -16,7 +16,7 @@ import errno
 import hashlib
 import json
 import re
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import structlog
@@ -92,6 +92,8 @@ class Firewall:
         self.socket = socket or NftSocket(echoes)
         self._declared = re.compile(rf"^\s*(?:add\s+)?table\s+(\w+)\s+{table}(?=\s)", re.MULTILINE)
         self._text = ""
+        # Returns further elements for the learned sets of new tables (Ruleset.starting).
+        self.starting: Callable[[Callable[[str], Elements]], Elements] = lambda _: {}
         self.elements: Elements = {}  # a cache of the elements in our nftables sets
         # The value of NftSocket.epoch() when the cached rules and set elements last matched the kernel. That
         # value changes whenever another program edits nftables.
@@ -161,8 +163,12 @@ class Firewall:
         return dict(each for chunk in chunks for each in nftelements.parse_usage(name, chunk))
 
     def unlearn(self, elements: Iterable[Element]) -> None:
-        """Delete elements from dynamic sets. Errors are ignored, because they mean that the table is gone."""
-        self.socket.commit(nftelements.delete(self.table, dict.fromkeys(elements, b""), self._sets))
+        """Delete elements from dynamic sets. Errors are ignored, because they mean that those are gone."""
+        gone = dict.fromkeys(elements, b"")
+        # One element that has expired would abort the transaction, so each is added first.
+        add, delete = (pack(self.table, gone, self._sets) for pack in (nftelements.put, nftelements.delete))
+        if self.socket.commit(delete):
+            self.socket.commit([*add, *delete], whole=True)
 
     def set(self, text: str, elements: Mapping[Element, bytes] | None = None) -> bool:
         """Replace the tables with ``text`` and ``elements`` in one transaction. An empty text deletes them.
@@ -211,7 +217,8 @@ class Firewall:
         if (self.table + _FAST_PATH, "netdev") in self.socket.tables():
             clear += f"delete table netdev {self.table}{_FAST_PATH}\n"
         clear += "".join(nfttool.deletion(name, [family]) for name, family in self._former(elements))
-        self.socket.run(clear + script(text, elements | self._learned_to_keep(), self.table, self._sets))
+        learned = self.starting(self.learned) | self._learned_to_keep() if text else {}
+        self.socket.run(clear + script(text, elements | learned, self.table, self._sets))
         self._text, self.elements = "", {}
         if created := self._families():
             self._correct(elements)

@@ -5,8 +5,11 @@ generation after each of meshd's transactions, so any other value means that ano
 change.
 """
 
+import contextlib
 import errno
-from collections.abc import Container, Sequence
+import json
+from collections.abc import Container, Mapping, Sequence
+from typing import Any
 
 from meshd.config import NETLINK_BATCH_BYTES
 from meshd.errors import KernelError
@@ -87,6 +90,14 @@ class NftSocket:
 
     def listing(self, family: str, table: str) -> str:
         """Return nft's JSON listing of a table, without elements and counters. Raises KernelError."""
+        if family == "bridge":
+            # For `list table`, nft 1.0.6 reads all set elements even if it prints none. With many tracked
+            # connections that takes seconds.
+            with contextlib.suppress(KernelError, ValueError):
+                items = nfttool.listed(
+                    nfttool.run(self._echoes, ["-j", "-s", "-t", "list", "ruleset", family])
+                )
+                return json.dumps({"nftables": [item for item in items if _table_of(item) == table]})
         return nfttool.run(self._echoes, ["-j", "-s", "-t", "list", "table", family, table])
 
     def tables(self) -> list[tuple[str, str]]:
@@ -123,3 +134,9 @@ class NftSocket:
 def _after(generation: int) -> int:
     """Return the next value of the kernel's nftables transaction counter, which skips 0 when it wraps."""
     return (generation + 1) % (1 << 32) or 1
+
+
+def _table_of(item: Mapping[str, Any]) -> str | None:
+    """Return the name of the table that an item of nft's JSON listing is, or belongs to."""
+    ((kind, value),) = item.items()
+    return value.get("name" if kind == "table" else "table")  # type: ignore[no-any-return]

@@ -18,6 +18,7 @@ class RulesetTables:
     def __init__(self, ruleset: Ruleset, core: Firewall) -> None:
         self._sets = ruleset.sets
         self._firewall = core.sibling(ruleset.name, ruleset.sets)
+        self._firewall.starting = ruleset.starting
         self._text = ruleset.text(self._firewall.table)
         self._named = (NFT, " and ".join(f"table {each} {self._firewall.table}" for each in ruleset.chains))
         self._wanted: Elements = {}

@@ -5,8 +5,8 @@ import subprocess
 import pytest
 
 from meshctl.lab.host import wait_for
-from meshd.policy.chains import FLOWS_MAX
 from meshd.policy.enforce import FULL_SHOWN_S
+from meshd.policy.tracking import LASTING_RATE
 from tests.lab.labtools import lose_state, put_back, reinstall
 from tests.support.advice import NOTICED_S, ends, flows, printed, reattach, run
 from tests.support.sockets import SILENCE_S, ask, socket_in
@@ -61,7 +61,11 @@ def test_the_warning_outlasts_the_isolated_containers_until_the_policy_is_typed_
     host.start()
     run(host, "meshctl network create blue --subnet 10.1.0.0/24")
     containers = [reattach(each, "--label", f"app={each.name}") for each in containers]
-    wait_for("the old rules end", NOTICED_S, lambda: "meshd_policy" not in run(host, "nft list tables"))
+    wait_for(
+        "the old rules end",
+        NOTICED_S,
+        lambda: '"mh' not in run(host, "nft list set bridge meshd_policy m_watched"),
+    )
     assert not is_enforced(*containers)
     printed(host, f"{LOST}.* or with meshctl policy allow and isolate")
     run(host, POLICY)
@@ -109,9 +113,13 @@ def test_diff_shows_why_the_kernel_refuses_the_policy(operator):
     containers = [operator.attach(host, name, "--label", f"app={name}") for name in ("web", "cache", "db")]
     # The kernel lets no other process change a table with the flag "owner", and deletes it with its owner.
     with subprocess.Popen(host.argv("nft", "-i"), stdin=subprocess.PIPE, stdout=subprocess.DEVNULL) as owner:
-        owner.stdin.write(b"add table bridge meshd_policy { flags owner; }\n")
+        owner.stdin.write(
+            b"delete table bridge meshd_policy; add table bridge meshd_policy { flags owner; }\n"
+        )
         owner.stdin.flush()
-        wait_for("the table exists", 25, lambda: "meshd_policy" in run(host, "nft list tables"))
+        wait_for(
+            "the table exists", 25, lambda: "owner" in run(host, "nft -t list table bridge meshd_policy")
+        )
         host.run("sh", "-c", POLICY)
         command = printed(host, "policy is not up to date .* to see the difference: (.*)")
         shown = host.run("sh", "-c", command).stdout
@@ -127,7 +135,7 @@ def test_the_printed_command_finds_the_container_that_opens_too_many_flows(opera
     web, cache, db = shop(operator, host)
     run(host, "meshctl policy isolate blue --select noisy")
     noisy, ports = operator.attach(host, "noisy"), range(10000, 60000)
-    for _ in range(FLOWS_MAX // len(ports) + 1):
+    for _ in range(LASTING_RATE[1] // len(ports) + 2):
         sender = operator.stack.enter_context(socket_in(noisy.ns, cache.v4, "udp"))
         for port in ports:
             sender.sendto(b"!", (cache.v4, port))

@@ -37,7 +37,7 @@ def test_a_change_touches_as_many_elements_among_many_rules_and_peers_as_among_f
         )
         return [(step(), len(model.tables.take_changes()))[1] for step in steps]
 
-    assert touched(3) == touched(300) == [0, 6, 1022, 6]
+    assert touched(3) == touched(300) == [0, 4, 1020, 4]
 
 
 def test_nothing_is_left_after_the_last_isolated_port_is_deleted():
@@ -46,13 +46,15 @@ def test_nothing_is_left_after_the_last_isolated_port_is_deleted():
     model.endpoint(3, "app=db")
     model.allow("outside", "app=db")
     model.allow("c2", "app=db")
-    assert model.tables.take_changes() == {}
+    assert [each.set for each in model.tables.take_changes()] == ["tracking"]
     model.isolate("app=db")
     model.tables.take_changes()
     model.remove_endpoint(3)
     model.tables.take_changes()
     assert model.tables.key("enforced_in", port(3)) in model.tables.wanted()
     model.tables.port_deleted(port(3))
+    model.remove_endpoint(2)
+    model.tables.take_changes()
     assert model.tables.wanted() == {}
 
 
