@@ -1,5 +1,6 @@
 """The one case of real Docker that every run of the tests has: two engines, from network create to network rm."""
 
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
@@ -49,12 +50,17 @@ def test_containers_of_two_engines_ping_each_other_and_leave_nothing(
 ) -> None:
     lab = Lab.up(2, tmp_path / "lab")
     engines = [Engine(host, tmp_path / "docker" / host.name) for host in lab.hosts]
+    helpers = ExitStack()
     try:
         one, two = lab.hosts
         one.json("network", "create", "blue", "--ipv6")
         two.wait_network("blue")
         for engine in engines:
             engine.up()
+            if (
+                engine.version >= 28
+            ):  # it forwards queries from the host, where only the helper can prevent that
+                helpers.enter_context(engine.names_are_read())
             engine.join("blue")
             engine.join("blue")  # as a configuration manager does
         for engine, name in zip(engines, ("web", "db"), strict=True):
@@ -77,9 +83,13 @@ def test_containers_of_two_engines_ping_each_other_and_leave_nothing(
             "-o",
             "network=blue",
         )
-        # Docker wants no subnet that the host has a route to, and asks for another for ever
-        assert "meshctl docker create blue" in first.refused("network", "create", *by_hand, "again")
-        first.join("blue", "--name", "again")
+        if (
+            first.version < 28
+        ):  # it wants no subnet that the host has a route to, and asks for another for ever
+            assert "meshctl docker create blue" in first.refused("network", "create", *by_hand, "again")
+            first.join("blue", "--name", "again")
+        else:
+            first.well("network", "create", *by_hand, "again")
         first.well("network", "rm", "again")
         (shown,) = first.endpoints()
         assert shown["runtime_id"] == first.networks("web")["blue"]["EndpointID"]
@@ -92,6 +102,7 @@ def test_containers_of_two_engines_ping_each_other_and_leave_nothing(
             wait_for(f"{host.name} knows of none", 25, lambda host=host: host.get("endpoints") == [])
             host.wait_in_sync()
     finally:
+        helpers.close()
         for engine in engines:
             engine.down()
         lab.down()
