@@ -13,7 +13,7 @@ from meshd.model import Address, Attachment, Endpoint, EndpointId, NetworkId, te
 from meshd.plan.firewall import isolates_ports
 from meshd.plan.names import NAME_SERVERS
 from meshd.runtime.cluster import Cluster
-from meshd.state import pods
+from meshd.state import compose, pods
 from meshd.state.names import Names
 from meshd.state.networks.lan import LAN_DRIVERS
 from meshd.swim.members import State
@@ -170,7 +170,9 @@ class Directory:
         namespace = max((pods.namespace_of(each.name) for each in endpoints), default="")
         searches = not namespace and all(self._searches_first(cluster.attachments[id_]) for id_ in ids)
         search = tuple(f".{domain}" for domain in self._resolvers.search) if searches else ()
-        return Client(networks, all(cluster.networks[id_].internal for id_ in networks), namespace, search)
+        project = max((compose.origin(each.labels).project for each in endpoints), default="")
+        internal = all(cluster.networks[id_].internal for id_ in networks)
+        return Client(networks, internal, namespace, search, project)
 
     def _searches_first(self, attachment: Attachment) -> bool:
         """Return whether a container's resolver may append search domains before it tries the bare name."""

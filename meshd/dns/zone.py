@@ -17,6 +17,7 @@ from meshd.dns import message
 from meshd.dns.message import NOERROR, NXDOMAIN, Answer
 from meshd.model import Endpoint, EndpointId, HostId, Network, NetworkId
 from meshd.state import pods, readiness
+from meshd.state.compose import origin
 from meshd.state.names import Names, parents_of
 
 DOMAIN = "mesh.internal"
@@ -45,6 +46,7 @@ class Client(NamedTuple):
     internal: bool = False
     namespace: str = ""  # the Kubernetes namespace, if the client is a pod
     search: tuple[str, ...] = ()  # search domains that the client tries before the bare name, as ".example"
+    project: str = ""  # the Compose project, if the client has one
 
 
 class ServiceNames(Protocol):
@@ -58,6 +60,9 @@ class ServiceNames(Protocol):
 
     def ports(self, network: NetworkId, name: str) -> Sequence[tuple[int, int, str]]:
         """Return each port of an existing service, with the backends' port and the protocol."""
+
+    def project(self, network: NetworkId, name: str) -> str:
+        """Return the Compose project whose label created an existing service, or ""."""
 
     def name_at(self, network: NetworkId, ip: bytes) -> str:
         """Return the name of the service with this address, or ""."""
@@ -83,7 +88,8 @@ class Zone:
             # Remove ".mesh.internal", twice if the client's search list appended it to a name that had it.
             short = name[: -len(_SUFFIX)].removesuffix(_SUFFIX)
             code = NOERROR if self._exists(short, client) else NXDOMAIN
-            records = self._addresses(short, kind, client) if kind in _ADDRESS_BYTES else None
+            anybody = client._replace(project="")  # a full name means the same in every project
+            records = self._addresses(short, kind, anybody) if kind in _ADDRESS_BYTES else None
             if kind == message.SRV:
                 records = self._locations(short, client)
             return _answer(code, records or [], _APEX)
@@ -118,26 +124,46 @@ class Zone:
 
         If the whole name matches nothing, it is tried as NAME.NETWORK.
         """
-        found = self._lookup(name, client.networks, client.namespace)
+        found = self._lookup(name, client.networks, client)
         if found is not None:
             return found
         for network in client.networks:
             short = name.removesuffix(self._suffix(network))
-            if short != name and (more := self._lookup(short, (network,), client.namespace)) is not None:
+            if short != name and (more := self._lookup(short, (network,), client)) is not None:
                 found = [*(found or ()), *more]
         return found
 
-    def _lookup(self, name: str, networks: Collection[NetworkId], namespace: str) -> Collection[bytes] | None:
+    def _lookup(self, name: str, networks: Collection[NetworkId], client: Client) -> Collection[bytes] | None:
         """Look up one name: as a service, then as an endpoint, then as all.SERVICE or BACKEND.SERVICE."""
         services = self.services
-        if services and (ips := [ip for network in networks for ip in services.addresses(network, name)]):
+        ips = [ip for network in networks for ip in services.addresses(network, name)] if services else []
+        holders = (
+            self._namesakes(name, networks, client.project) if ips else self._named(name, networks, client)
+        )
+        if ips and not holders:
             return ips
-        named = self._named(name, networks, namespace)
-        if named and (holders := [self.endpoints[id_] for id_ in named if id_ in self.endpoints]):
+        if holders:
             living = [endpoint for endpoint in holders if endpoint.host not in self.failed]
             ready = [endpoint for endpoint in living if readiness.overall(endpoint) is readiness.READY]
             return dict.fromkeys(ip for endpoint in ready or living or holders for ip in endpoint.ips) or None
         return self._backend_addresses(name, networks)
+
+    def _namesakes(self, name: str, networks: Collection[NetworkId], project: str) -> list[Endpoint]:
+        """Return a Compose project's own containers with this name, if the service is another project's."""
+        services = self.services
+        if services is None or not project:
+            return []
+        for network in networks:
+            if services.addresses(network, name) and (
+                services.project(network, name) in ("", project)
+                or any(
+                    origin(each.labels).project == project
+                    for each in services.backends(network, name, active=False)
+                )
+            ):
+                return []
+        named = self._named(name, networks, Client(()))
+        return [each for each in named if origin(each.labels).project == project]
 
     def _backend_addresses(self, name: str, networks: Collection[NetworkId]) -> list[bytes] | None:
         """Return the addresses of all.SERVICE, or of the one backend that an SRV record's target names."""
@@ -175,10 +201,10 @@ class Zone:
                     records += [_SRV.pack(0, 1, port) + target for port in sorted(ports)]
         return [message.pack_record(message.SRV, TTL_S, data) for data in records] if exists else None
 
-    def _named(self, name: str, networks: Collection[NetworkId], namespace: str) -> list[EndpointId]:
-        for candidate in pods.candidates(name, namespace):
+    def _named(self, name: str, networks: Collection[NetworkId], client: Client) -> list[Endpoint]:
+        for candidate in pods.candidates(name, client.namespace):
             if found := [id_ for network in networks for id_ in self.names.named(network, candidate)]:
-                return found
+                return [self.endpoints[id_] for id_ in found if id_ in self.endpoints]
         return []
 
     def _exists(self, name: str, client: Client) -> bool:

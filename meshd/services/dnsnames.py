@@ -32,6 +32,10 @@ class DnsNames:
         """Return each port of an existing service, with the backends' port and the protocol."""
         return spec.port_maps(self._table[service_id(network, name)].ports)
 
+    def project(self, network: NetworkId, name: str) -> str:
+        """Return the Compose project whose label created an existing service, or ""."""
+        return self._table[service_id(network, name)].owner.partition("/")[0]
+
     def name_at(self, network: NetworkId, ip: bytes) -> str:
         """Return the name of the service with this address, or ""."""
         id_ = self._at.get((network, ip))

@@ -5,8 +5,11 @@ import itertools
 import pytest
 import trio
 import trio.testing
+from dns.message import make_query
 from msgspec.structs import replace
 
+from meshd.dns import message
+from meshd.dns.server import Resolver
 from meshd.docker.describe import Describer
 from meshd.docker.engine import ContainerFacts
 from meshd.endpoints import amend
@@ -322,3 +325,19 @@ async def test_export_leaves_a_service_to_its_label_unless_it_was_changed_by_han
     assert await site.prune(saved) == []
     await manage.update(site.one, "web", ServiceUpdate(affinity=True))
     assert "[network.front.service.web]" in export(survey.present(site.three), {})
+
+
+async def test_a_project_keeps_the_short_name_of_its_own_container_beside_another_projects_service(site):
+    await site.up(site.one, "80")
+    blog = await site.up(site.two, "", "blog/web")
+    callers = {of: await site.up(site.three, "", f"{of}/cron") for of in ("shop", "blog", "wiki")}
+    directory = site.three.part(Resolver).directory
+    await directory.load()
+
+    def resolved(project, name):
+        client, query = directory.container(frozenset([callers[project]])), make_query(name, "A").to_wire()
+        return directory.reply_to(client, message.read(query), tcp=False).pack(query)[-4:]
+
+    service, own = site.service().ips[0], site.two.endpoints[blog].ips[0]
+    assert [resolved(project, "web") for project in callers] == [service, own, service]
+    assert (resolved("blog", "web.front"), resolved("blog", "web.front.mesh.internal")) == (own, service)
