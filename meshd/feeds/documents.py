@@ -80,15 +80,15 @@ class Documents:
         return msgspec.json.encode(self._host_names.configuration(networks))
 
     async def _prometheus(self, networks: Collection[NetworkId]) -> bytes:
-        endpoints, parts = self._cluster.endpoints, []
+        endpoints, parts = self._cluster.endpoints, list[bytes]()
         ids = [id_ for network in sorted(networks) for id_ in endpoints.on(network)]
         for start in range(0, len(ids), TARGETS_AT_ONCE):
             if groups := [
                 self._group(id_) for id_ in ids[start : start + TARGETS_AT_ONCE] if id_ in endpoints
             ]:
-                parts.append(msgspec.json.encode(groups)[1:-1])
+                parts += [b",", msgspec.json.encode(groups)[1:-1]]
             await trio.lowlevel.checkpoint()
-        return b"[%b]" % b",".join(parts)
+        return b"".join([b"[", *parts[1:], b"]"])  # copy only once: 100,000 endpoints take about 50 MB
 
     def _group(self, id_: EndpointId) -> prometheus.TargetGroup:
         cluster, table = self._cluster, self._table

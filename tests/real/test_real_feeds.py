@@ -195,8 +195,8 @@ def test_prometheus_scrapes_the_containers_of_all_hosts(site):
     site.here.well("network", "connect", "blue", "prometheus")
     site.here.well("start", "prometheus")
 
-    def scraped(job):
-        url = f"http://127.0.0.1:9090/api/v1/query?query=orders%7Bjob=%22{job}%22%7D"
+    def scraped(job, condition=""):
+        url = f"http://127.0.0.1:9090/api/v1/query?query=orders%7Bjob=%22{job}%22%7D{condition}"
         text = site.here.docker("exec", "prometheus", "wget", "-qO-", url).stdout
         return [each["metric"] for each in json.loads(text)["data"]["result"]] if text else []
 
@@ -211,6 +211,16 @@ def test_prometheus_scrapes_the_containers_of_all_hosts(site):
         (name, engine.host.name, "blue", f"{engine.ip(name, 'blue')}:8000")
         for name, engine in (("api1", site.here), ("api2", site.there))
     }
+
+    def failures():
+        text = site.here.well("exec", "prometheus", "wget", "-qO-", "http://127.0.0.1:9090/metrics")
+        return float(re.search(r"^prometheus_sd_http_failures_total (.*)", text, re.MULTILINE)[1])
+
+    before = failures()
+    site.here.host.kill()
+    wait_for("Prometheus misses the feed twice", SOON_S, lambda: failures() >= before + 2)
+    site.there.well("exec", "api2", "sh", "-c", "echo 'orders 8' >/tmp/metrics")
+    wait_for("scrapes continue", SOON_S, lambda: scraped("containers", "==8"))
 
 
 def test_a_container_of_dockers_own_network_is_refused(site):

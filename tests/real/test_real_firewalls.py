@@ -53,6 +53,7 @@ def site(tmp_path: Path) -> Iterator[Site]:
         lab.mounts |= {root: shown, script: Path("/usr/sbin/nft")}
         host = lab.hosts[0]
         host.stop()
+        host.configure(feeds={"prometheus": True})
         host.start()
         host.json("network", "create", "blue", "--ipv6")
         publish = ("--publish", "8080:80", "--publish", "8080:80/udp")
@@ -115,11 +116,23 @@ def finds_names(site: Site) -> bool:
     )
 
 
+def reads_feed(site: Site) -> bool:
+    curl = ["ip", "netns", "exec", site.web.ns, "curl", "--silent", "--noproxy", "*", "--max-time", "5"]
+    return all(
+        site.db.v4
+        in subprocess.run(
+            [*curl, f"http://{server}:7954/prometheus"], capture_output=True, text=True, check=False
+        ).stdout
+        for server in ("169.254.53.53", "[fd53::53]")
+    )
+
+
 def all_works(site: Site) -> None:
     wait_for("the complaints to end", lambda: not complaints(site.host), NOTICED_S)
     wait_for("an empty diff", lambda: site.host.get("diff")["in_sync"], NOTICED_S)
     wait_for("the alert to end", lambda: "meshd_kernel_missing 0" in metrics(site.host), NOTICED_S)
     wait_for("names", lambda: finds_names(site), NOTICED_S)
+    wait_for("the feed", lambda: reads_feed(site), NOTICED_S)
     assert all(gets_out(site))
     assert (
         asked(site.lab.lan, *((kind, ip, 8080) for kind in BOTH for ip in (V4, V6))) == [LAN_V4, LAN_V6] * 2

@@ -6,6 +6,7 @@ import pytest
 
 from meshd.dns.redirect import Redirect
 from meshd.errors import KernelError
+from meshd.feeds.guard import Guard
 from meshd.kernel.firewall import nftelements
 from meshd.kernel.firewall.nft import UNKNOWN, Firewall
 from meshd.kernel.firewall.rulesets import RulesetTables
@@ -20,7 +21,7 @@ from tests.support import nfts
 
 TEXT = render(gossip_port=7947, vxlan_port=4789)
 POLICY = Ruleset("policy", chains.SETS, {chains.FAMILY: chains.CHAINS})
-RULESETS = (POLICY, rules.services(bytes(16)), rules.published(), Redirect(), frames.ruleset())
+RULESETS = (POLICY, rules.services(bytes(16)), rules.published(), Redirect(), frames.ruleset(), Guard(999))
 RELEASES = (nfts.INSTALLED, *nfts.NEWER)
 
 

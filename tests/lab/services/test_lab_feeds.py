@@ -79,6 +79,18 @@ def test_a_reload_opens_and_closes_the_feeds_also_behind_a_firewall(operator):
         assert ask(db.ns, V4, FEED_PORT, seconds=SILENCE_S) == "TimeoutError"
 
 
+@pytest.mark.guest
+def test_a_restart_with_the_feeds_off_removes_their_table(operator):
+    (host,) = operator.hosts(1, "--internal")
+    turn(host, prometheus=True)
+    sees(operator.attach(host, "reader").ns, "reader")
+    host.kill()
+    host.configure(feeds={"prometheus": False})
+    host.start()
+    wait_for("the table is removed", SOON_S, lambda: "meshd_feeds" not in run(host, "nft list tables"))
+    assert get(host.ns, "prometheus") == "ConnectionRefusedError"
+
+
 def test_a_reader_that_is_isolated_for_egress_needs_a_rule(operator):
     (host,) = operator.hosts(1)
     reader = operator.attach(host, "reader")
