@@ -14,6 +14,7 @@ from meshd.networks.feature import FEATURE as NETWORKS
 from meshd.policy.enforce import FEATURE as POLICY_ENFORCEMENT
 from meshd.policy.feature import FEATURE as POLICY
 from meshd.policy.ledger import FEATURE as POLICY_LEDGER
+from meshd.policy.outside_feature import FEATURE as POLICY_OUTSIDE
 from meshd.runtime import eventlog
 from meshd.services.backend_feature import FEATURE as BACKENDS
 from meshd.services.feature import FEATURE as SERVICES
@@ -33,6 +34,7 @@ FEATURES = (
     POLICY,
     POLICY_ENFORCEMENT,
     POLICY_LEDGER,
+    POLICY_OUTSIDE,
     DIAGNOSE,
     DOCKER,
 )

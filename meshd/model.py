@@ -228,6 +228,8 @@ class HostFacts(Extensible, frozen=True, array_like=True, gc=False):
     tunnel_port: U16 = 0
     # The operator's earlier public keys. The host still accepts expulsions that were signed with them.
     former_operators: Annotated[tuple[PublicKey, ...], msgspec.Meta(max_length=16)] = ()
+    # The host's public addresses other than ``vtep``. The policy selector ``internet`` leaves them out.
+    addresses: Annotated[tuple[PackedIp, ...], msgspec.Meta(max_length=64)] = ()
 
 
 class Subnet(msgspec.Struct, frozen=True, array_like=True):

@@ -16,7 +16,7 @@ async def ends(cluster: Cluster, source: str, target: str) -> Ends:
     If the network policy denies pings between them, the result's ``mtu`` is 0, so meshctl skips the MTU test.
     """
     found = await services.ends(cluster, source, target)
-    ping = _judge(cluster, found, 0)
+    ping = await _judge(cluster, found, 0)
     return msgspec.structs.replace(found, mtu=0) if ping is not None and ping.remedy else found
 
 
@@ -25,7 +25,7 @@ async def diagnose(cluster: Cluster, request: TraceRequest) -> Verdict:
     if not any(policy.isolations for policy in cluster.part(Policies).networks.values()):
         return await services.diagnose(cluster, request)
     found = await services.ends(cluster, request.source, request.target)
-    judged = _judge(cluster, found, request.port or found.port, udp=request.udp)
+    judged = await _judge(cluster, found, request.port or found.port, udp=request.udp)
     if judged is None:
         return await services.diagnose(cluster, request)
     if judged.allowed:
@@ -49,11 +49,11 @@ async def diagnose(cluster: Cluster, request: TraceRequest) -> Verdict:
     return Verdict(False, what, remedy, steps)
 
 
-def _judge(cluster: Cluster, found: Ends, port: int, *, udp: bool = False) -> Judgement | None:
+async def _judge(cluster: Cluster, found: Ends, port: int, *, udp: bool = False) -> Judgement | None:
     """Return the network policy's verdict on a path, or None if no policy applies to the path."""
     source, target = (cluster.endpoints.get(bytes.fromhex(end.id)) for end in (found.source, found.target))
     if source is None or not found.target.ip or (target is not None and target.network != source.network):
         return None
     if trace.same_container(cluster, found.source.id, found.target.id):
         return None  # the packets never leave the container
-    return judge_trace(cluster, source, target, found.target.ip, port, udp=udp)
+    return await judge_trace(cluster, source, target, found.target.ip, port, udp=udp)

@@ -1,6 +1,6 @@
 """Answers queries from the cluster's current state, and identifies the sender of a query."""
 
-from collections.abc import Collection, Iterable
+from collections.abc import Callable, Collection, Iterable
 
 import trio
 
@@ -8,6 +8,7 @@ from meshd.dns import message
 from meshd.dns.message import Answer, Question, Reply
 from meshd.dns.records import StaticNames
 from meshd.dns.resolvconf import HostResolvers
+from meshd.dns.watch import Watch
 from meshd.dns.zone import Client, ServiceNames, Zone, contains
 from meshd.model import Address, Attachment, Endpoint, EndpointId, NetworkId, text_ip
 from meshd.plan.firewall import isolates_ports
@@ -46,6 +47,8 @@ class Directory:
         self.replies: dict[tuple[str, bytes], Reply] = {}
         """Cached UDP replies, by source address and query (minus its id), so a repeat needs no parsing."""
         self.askers: set[str] = set()  # the addresses of the clients that have sent a query
+        self.watch_of: Callable[[str | frozenset[EndpointId]], Watch | None] = lambda _: None
+        """Finds the watch on a container, given its address or its endpoints. Policy replaces this."""
 
     def changed(self, id_: EndpointId, before: Endpoint | None) -> None:
         """Note that an endpoint was added, changed or removed."""
@@ -100,7 +103,7 @@ class Directory:
         self.askers.add(source)
         if (reply := self.reply_to(client, question, tcp=tcp)) is None:
             return None
-        if not tcp:
+        if not (tcp or ((watch := self.watch_of(source)) and watch.wants(request))):
             self._charge(2 * len(request))
             self.replies[source, request[2:]] = reply
         return reply.pack(request)

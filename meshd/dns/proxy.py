@@ -38,6 +38,16 @@ class Container(Protocol):
         """Open a "udp" or "tcp" socket to Docker's resolver, or a "probe" socket. Raises OSError."""
 
 
+class Watched(Protocol):
+    """Answers the queries whose replies another feature must see first (watch.py)."""
+
+    def wants(self, request: bytes) -> bool:
+        """Return whether a request must go through ``resolve``."""
+
+    async def resolve(self, request: bytes, ours: bytes | None, *, tcp: bool) -> bytes | None:
+        """Return the admitted reply, or None if Docker must answer. ``ours`` is meshd's own reply, if any."""
+
+
 class Proxy:
     """Serves one container on its listening sockets. All containers share the slots in ``connections``."""
 
@@ -47,10 +57,13 @@ class Proxy:
         listeners: list[Socket],
         connections: Shares[trio.CancelScope],
         answered: Callable[[], None],
+        watched: Watched | None = None,
     ) -> None:
+        self._watched = watched
         self._container, self._connections, self._answered = container, connections, answered
         self._udp, self._tcp = listeners
         self._docker: _Exchange | None = None
+        self._opening = trio.Lock()  # held while ``_docker`` is being replaced
         self._prober: Any = None
         # Admits one TCP query per turn of the event loop, so that many connections get no larger share.
         self._turn = trio.Lock()
@@ -89,18 +102,39 @@ class Proxy:
             request, peer = await self._udp.recvfrom(message.MESSAGE_MAX_BYTES)
             if not message.is_request(request):
                 continue
-            if (reply := await self._container.reply(request, tcp=False)) is None:
+            reply = await self._container.reply(request, tcp=False)
+            if self._watched and self._watched.wants(request):
+                nursery.start_soon(self._answer_watched, self._watched, request, reply, peer, nursery)
+                continue
+            if reply is None:
                 await self._pass_on(request, peer, nursery)
                 continue
             if peer != self._prober:
                 self._answered()
             await self._respond(reply, peer)
 
+    async def _answer_watched(
+        self, watched: Watched, request: bytes, ours: bytes | None, peer: Any, nursery: trio.Nursery
+    ) -> None:
+        """Answer a watched UDP query. It holds a socket on the host, so it takes a connection's slot."""
+        key = self._container.key
+        found: bytes | None = message.error(request, message.SERVFAIL)
+        with trio.CancelScope() as scope:
+            if self._connections.admit(key, scope, trio.current_time()):
+                try:
+                    found = await watched.resolve(request, ours, tcp=False)
+                finally:
+                    self._connections.release(key, scope)
+        await (self._pass_on(request, peer, nursery) if found is None else self._respond(found, peer))
+
     async def _pass_on(self, request: bytes, peer: Any, nursery: trio.Nursery) -> None:
         try:
             if self._docker is None or self._docker.is_closed():
-                self._docker = _Exchange(await self._container.socket("udp"), self._respond)
-                await nursery.start(self._docker.run)
+                async with self._opening:
+                    if self._docker is None or self._docker.is_closed():
+                        exchange = _Exchange(await self._container.socket("udp"), self._respond)
+                        await nursery.start(exchange.run)
+                        self._docker = exchange
             await self._docker.send(request, peer)
         except OSError:
             await self._respond(message.error(request, message.SERVFAIL), peer)
@@ -126,7 +160,9 @@ class Proxy:
                 scope.deadline = trio.current_time() + tcp.IDLE_S
             if (reply := await self._container.reply(request, tcp=True)) is not None:
                 self._answered()
-            elif (reply := await self._ask_docker(request)) is None:
+            if self._watched and self._watched.wants(request):
+                reply = await self._watched.resolve(request, reply, tcp=True)
+            if reply is None and (reply := await self._ask_docker(request)) is None:
                 return
             await client.send_all(tcp.framed(reply))
 

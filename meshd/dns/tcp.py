@@ -72,6 +72,8 @@ class TcpServer:
             return packet
 
         async def respond(reply: bytes) -> None:
+            if plain and (watch := self._directory.watch_of(source)):
+                await watch.admit(reply)
             async with sending:
                 await client.send_all(framed(reply))
 
@@ -81,8 +83,11 @@ class TcpServer:
             scope.cancel()
 
         server = None
+        # Whether all requests were standard queries. A server may echo records that another request contains.
+        plain = True
         async with contextlib.AsyncExitStack() as stack, trio.open_nursery() as nursery:
             while (request := await receive(client)) is not None and message.is_request(request):
+                plain = plain and message.read(request) is not None
                 reply = self._directory.reply(source, request, tcp=True)
                 self._queries["relayed" if reply is None else "answered"] += 1
                 if reply is None and server is None:

@@ -23,12 +23,14 @@ from meshd.dns import message
 from meshd.dns.directory import Directory
 from meshd.dns.pacing import Pacer
 from meshd.dns.relay import Relay, Router
+from meshd.dns.watch import Watch
 
 QUERY_MAX_BYTES = 4096
 QUEUES_MAX = 64  # limit on per-client sockets; to open another, meshd closes the least recently used
 QUEUE_BYTES = 1 << 20  # receive buffer of a client's socket: about 1,200 queries
 BATCH = 128  # queries read before yielding to the event loop; split among the readable sockets
 BATCH_MIN = 4
+HELD_MAX = 256  # limit on the replies to one client that wait for a watch (watch.py)
 
 _SO_RCVBUFFORCE, _SO_MEMINFO = 33, 55  # asm-generic/socket.h
 _MEMINFO = struct.Struct("=32xI")  # extracts SK_MEMINFO_DROPS from the result of SO_MEMINFO
@@ -48,6 +50,8 @@ class UdpServer:
         self._sockets: dict[int, tuple[socket.socket, Any, str]] = {}
         self._queues: dict[str, socket.socket] = {}  # each client's socket, least recently used first
         self._stopping = False
+        self._held = Counter[str]()  # the number of replies that wait for a watch, by client
+        self._nursery: trio.Nursery | None = None
 
     def stop(self) -> None:
         """Close the per-client sockets before the daemon exits.
@@ -68,6 +72,7 @@ class UdpServer:
             for listener in listeners:
                 self._watch(listener, "")
             async with trio.open_nursery() as nursery:
+                self._nursery = nursery
                 nursery.start_soon(self.relay.run)
                 nursery.start_soon(self._pacer.run)
                 while True:
@@ -77,6 +82,7 @@ class UdpServer:
                         if fd in self._sockets:
                             self._read(*self._sockets[fd], BATCH // len(ready))
         finally:
+            self._nursery = None
             while self._sockets:
                 self._sockets.popitem()[1][0].close()
             self._epoll.close()
@@ -102,7 +108,7 @@ class UdpServer:
                 most -= 3  # an uncached query is slower, so it counts as four against the batch limit
                 unknown.append((packet, peer))
         self._queries["answered"] += len(answers)
-        relayed = [each for each in unknown if not self._answer(*each, answers)]
+        relayed = [each for each in unknown if not self._answer(local, *each, answers)]
         for answer in answers:
             try:
                 sock.sendto(*answer)
@@ -118,7 +124,7 @@ class UdpServer:
             if client:
                 self._pacer.relayed(sock, len(relayed), _drops(sock))
 
-    def _answer(self, packet: bytes, peer: Any, answers: list[tuple[bytes, Any]]) -> bool:
+    def _answer(self, local: Any, packet: bytes, peer: Any, answers: list[tuple[bytes, Any]]) -> bool:
         """Handle a DNS packet locally if possible. Return False if it must be relayed upstream instead.
 
         meshd's reply, if any, is appended to ``answers``. Non-queries and unknown clients' packets are
@@ -133,7 +139,10 @@ class UdpServer:
             answers.append((message.error(packet, message.REFUSED), peer))
         elif (reply := self._directory.reply(peer[0], packet, tcp=False)) is not None:
             self._queries["answered"] += 1
-            answers.append((reply, peer))
+            if (watch := self._directory.watch_of(peer[0])) and watch.wants(packet):
+                self._hold(watch, local, peer, reply)
+            else:
+                answers.append((reply, peer))
         else:
             return False
         return True
@@ -144,10 +153,28 @@ class UdpServer:
         peers = {peer for _, peer in queries if not relay.is_open(peer)}
         routes = {peer: self._router(socket.IPPROTO_UDP, local, peer) for peer in peers}
         for packet, peer in queries:
-            if not relay.join(peer, packet):
+            # A watched client's queries share no socket, so that no reply can pass for that to another query.
+            watch = self._directory.watch_of(peer[0])
+            if watch or not relay.join(peer, packet):
                 route = routes.get(peer) or self._router(socket.IPPROTO_UDP, local, peer)
-                relay.start(peer, packet, route, functools.partial(self._respond, local, peer))
+                held = watch and watch.wants(packet)
+                respond = functools.partial(self._hold, watch) if watch and held else self._respond
+                relay.start(peer, packet, route, functools.partial(respond, local, peer))
         relay.flush()
+
+    def _hold(self, watch: Watch, local: Any, peer: Any, reply: bytes) -> None:
+        """Send a reply once the watch has admitted it."""
+
+        async def release() -> None:
+            await watch.admit(reply)
+            self._held -= Counter([peer[0]])
+            self._respond(local, peer, reply)
+
+        if self._nursery is None or self._held[peer[0]] >= HELD_MAX:
+            self._refused["open-queries"] += 1
+        else:
+            self._held[peer[0]] += 1
+            self._nursery.start_soon(release)
 
     def _respond(self, local: Any, peer: Any, reply: bytes) -> None:
         """Send an upstream server's reply to the client, even if its per-client socket has been closed."""

@@ -22,7 +22,8 @@ from meshd.dns.zone import DOMAIN, Client, contains
 from meshd.docker import binding, dnswarning, engine, sandboxes, shortnames
 from meshd.docker.helperlink import Described, EngineState, HelperError, HelperLink, Verb
 from meshd.docker.sandboxes import Sandbox, Sandboxes
-from meshd.model import Address, EndpointId
+from meshd.docker.watchedlookups import WatchedLookups
+from meshd.model import Address, EndpointId, text_ip
 from meshd.runtime import wakeups
 from meshd.runtime.cluster import Cluster
 from meshd.state.networks.lan import LAN_DRIVERS
@@ -117,6 +118,34 @@ class _Container:
         networks = [cluster.networks[id_] for id_ in client.networks if id_ in cluster.networks]
         ips = [Address(each, 0).packed for each in servers(self.forwarders or ()) if "%" not in each]
         return not any(contains(network, ip) for network in networks for ip in ips)
+
+    def watched(self) -> WatchedLookups:
+        """Return the object that resolves the names in domain rules for this container."""
+        resolver, known = self._owner.resolver, self._owner.cluster.endpoints
+        return WatchedLookups(
+            resolver,
+            lambda: resolver.directory.watch_of(self.endpoints),
+            self._forwarders_for,
+            lambda: [text_ip(ip) for id_ in self.endpoints if id_ in known for ip in known[id_].ips],
+        )
+
+    async def _forwarders_for(self, name: str) -> list[str] | None:
+        """Return where Docker forwards a name ([] if unknown), or None if the name is not an outside one."""
+        owner = self._owner
+        client = owner.resolver.directory.container(self.endpoints)
+        if client is None or client.internal:
+            return None
+        if not self.waited:
+            await owner.until(lambda: self.key in owner.sandboxes.by_key or bool(owner.trouble), DESCRIBED_S)
+            self.waited = True
+        if (sandbox := owner.sandboxes.by_key.get(self.key)) is None:
+            return []
+        if self._is_dockers(sandbox, client, name):
+            return None
+        with trio.move_on_after(FORWARDERS_S):
+            await self.read_forwarders(sandbox.container)
+        self.forwarders_known = True
+        return self.forwarders or sandbox.resolvers
 
     async def read_forwarders(self, container: str) -> None:
         """Ask Docker where it forwards the container's queries, unless that is known."""
@@ -320,7 +349,9 @@ class DnsProxies:
         self._notify()
         udp, tcp = await link.sockets("listeners", container.key)
         with udp, tcp:
-            container.proxy = proxy = Proxy(container, [udp, tcp], self._connections, answered)
+            container.proxy = proxy = Proxy(
+                container, [udp, tcp], self._connections, answered, container.watched()
+            )
             container.error, container.starting = "", False
             try:
                 async with trio.open_nursery() as nursery:

@@ -28,6 +28,7 @@ from meshd.model import Address, HostFacts, HostId, Kind, MemberFacts, Rank, tex
 from meshd.plan.host.ownaddress import AddressCriteria, beside
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.gossip import bind, keep_junk_out
+from meshd.state.internet import HOST_ADDRESSES_MAX, is_public
 from meshd.state.networks.pools import in_brief, ula48
 from meshd.state.store import Store
 from meshd.swim.members import State
@@ -107,9 +108,12 @@ def host_facts(cluster: Cluster, underlay: Underlay) -> HostFacts:
     """Build this host's record from its settings and its underlay."""
     pools = cluster.settings.pools
     drawn_from = [*map(ip_network, (*pools.v4, *pools.v6)), ula48(cluster.secret)]
+    vtep = published(cluster.settings, Address(underlay.address, 0)).packed
+    held = sorted(underlay.held, key=lambda each: (not each.outward, not each.lasting, each.ip))
+    public = dict.fromkeys(each.ip for each in held if each.ip != vtep and is_public(each.ip))
     return HostFacts(
         name=cluster.members[cluster.me].facts.name,
-        vtep=published(cluster.settings, Address(underlay.address, 0)).packed,
+        vtep=vtep,
         vxlan_port=cluster.settings.vxlan.port,
         underlay_mtu=underlay.mtu,
         routes=in_brief(underlay.routes, drawn_from, HOST_ROUTES_MAX),
@@ -117,6 +121,7 @@ def host_facts(cluster: Cluster, underlay: Underlay) -> HostFacts:
         hardware=offload.address(underlay.cards),
         tunnel=cluster.tunnel_key,
         tunnel_port=cluster.settings.wireguard.port,
+        addresses=tuple(public)[:HOST_ADDRESSES_MAX],
     )
 
 

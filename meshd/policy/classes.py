@@ -18,15 +18,28 @@ from meshd.plan.elements import PROTOCOLS, Element, Elements
 from meshd.plan.rulesets import Ruleset
 from meshd.policy.chains import ALL_PEERS, BLOCK_PORTS, FIRST_CLASS, IN, OUT
 from meshd.policy.decide import Policy
+from meshd.policy.lookups import Resolved
 from meshd.policy.peers import Peer, Role
 from meshd.policy.rules import Permit
-from meshd.policy.selectors import ANY, HOST, ICMP, OUTSIDE, Form, Ports, Selector, prefix_of
+from meshd.policy.selectors import (
+    ANY,
+    HOST,
+    ICMP,
+    OUTSIDE,
+    Form,
+    Ports,
+    Selector,
+    domain_patterns,
+    exceptions_of,
+    prefix_of,
+)
+from meshd.state.internet import NOT_PUBLIC
 
 K = TypeVar("K")
 V = TypeVar("V")
 
-_BY_ADDRESS = (Form.ANY, Form.OUTSIDE, Form.PREFIX)
-"""The selectors that match by address, not by name or label: "*", ``outside`` and CIDRs."""
+_BY_ADDRESS = (Form.ANY, Form.OUTSIDE, Form.INTERNET, Form.PREFIX)
+"""The selectors that match by address, not by name or label: "*", ``outside``, ``internet`` and CIDRs."""
 
 _NOT_OUTSIDE = tuple(map(ipaddress.ip_network, ("224.0.0.0/4", "255.255.255.255", "fe80::/10", "ff00::/8")))
 """Multicast, broadcast and link-local ranges. They reach endpoints, so they never count as ``outside``."""
@@ -135,6 +148,9 @@ class NetworkElements:
         # Finds the ``Opening`` objects (allowed traffic) that involve a given local address, class of remote
         # ends or rule, so that their nftables set elements can be removed with it.
         self._openings: Index[Side | Class | Permit, Opening] = Index()
+        self._hosts: Set[bytes] = frozenset()
+        self._resolved: dict[tuple[str, bytes], Resolved] = {}  # by (bridge port, remote address)
+        self._stale_resolved: set[tuple[str, bytes]] = set()
         self._stale_peers: set[Hashable] = set()
         self._stale_permits: set[Permit] = set()
         self._stale_ranges = True
@@ -154,6 +170,19 @@ class NetworkElements:
         gateways = [ipaddress.ip_address(subnet.gateway) for subnet in subnets if subnet.gateway]
         self.put_peer(HOST, [Peer(Role.HOST, each.packed) for each in gateways])
         return True
+
+    def put_hosts(self, addresses: Set[bytes]) -> None:
+        """Store the hosts' own addresses, which the selector ``internet`` does not match."""
+        self._stale_ranges |= addresses != self._hosts and bool(self._policy.selectors.internet)
+        self._hosts = addresses
+
+    def put_resolved(self, port: str, ip: bytes, names: Resolved) -> None:
+        """Store the DNS names that the endpoint on a bridge port has resolved to an outside address."""
+        if any(names):
+            self._resolved[port, ip] = names
+        elif self._resolved.pop((port, ip), None) is None:
+            return
+        self._stale_resolved.add((port, ip))
 
     def put_peer(self, key: Hashable, peers: Iterable[Peer], targets: Targets | None = None) -> None:
         """Add, update or remove an endpoint or a service as a possible remote end of flows.
@@ -197,6 +226,9 @@ class NetworkElements:
         peers, self._stale_peers = self._stale_peers, set()
         for key in peers:
             self._classify(key)
+        resolved, self._stale_resolved = self._stale_resolved, set()
+        for port, ip in resolved:
+            self._classify_resolved(port, ip)
         if self._stale_ranges:
             self._put_ranges()
         sides, self._new_sides = self._new_sides, set()
@@ -225,6 +257,8 @@ class NetworkElements:
             if selector.form in _BY_ADDRESS:
                 self._stale_ranges |= selector != ANY
                 self._stale_peers |= self._services
+            elif selector.form is Form.DOMAIN:
+                self._stale_resolved |= self._resolved.keys()
             else:
                 candidates = [self._by_term[term] for term in selector.value.split(",")]
                 self._stale_peers |= min(candidates, key=len)
@@ -261,15 +295,31 @@ class NetworkElements:
             self._classes_of.setdefault(key, ())
         self._ruleset.put((self._id, key), wanted)
 
+    def _classify_resolved(self, port: str, ip: bytes) -> None:
+        """Put an address that an endpoint has resolved into the classes of its current and lapsed names."""
+        version, names = version_of(ip), self._resolved.get((port, ip), Resolved())
+        ruled = self._policy.selectors.domains
+        classes = {
+            f"{name}{version}": Class(version, selectors)
+            for name, some in (("resolved", names.current), ("lapsed", names.lapsed))
+            if (selectors := frozenset(s for each in some for s in domain_patterns(each) if s in ruled))
+        }
+        self._join((port, ip), classes.values())
+        key, value = self._ruleset.key, self._ruleset.value
+        wanted = {key(name, port, ip): value(name, self._number_of[each]) for name, each in classes.items()}
+        self._ruleset.put((self._id, (port, ip)), wanted)
+
     def _put_ranges(self) -> None:
         """Update the nftables map from remote address ranges to class numbers.
 
-        The ranges come from the rules' CIDR selectors and from the selector ``outside``.
+        The ranges come from the rules' CIDR selectors and from the selectors ``outside`` and ``internet``.
         """
         self._stale_ranges = False
         subnets = [ipaddress.ip_network(each.cidr) for each in self._subnets]
-        selectors = [each for each in self._selectors if each.form in (Form.PREFIX, Form.OUTSIDE)]
-        ranges = [each for version in ALL_PEERS for each in address_ranges(version, selectors, subnets)]
+        selectors = [each for each in self._selectors if each.form in _BY_ADDRESS and each != ANY]
+        ranges = [
+            each for version in ALL_PEERS for each in address_ranges(version, selectors, subnets, self._hosts)
+        ]
         self._join(OUTSIDE, [peers for _, _, peers in ranges])
         wanted: Elements = {}
         for subnet, (first, last, peers) in itertools.product(subnets, ranges):
@@ -379,32 +429,35 @@ def address_ranges(
     version: int,
     selectors: Iterable[Selector],
     subnets: Iterable[ipaddress.IPv4Network | ipaddress.IPv6Network],
+    hosts: Set[bytes] = frozenset(),
 ) -> Iterator[tuple[bytes, bytes, Class]]:
-    """Split the addresses that CIDR and ``outside`` selectors match into disjoint ranges.
+    """Split the addresses that CIDR, ``outside`` and ``internet`` selectors match into disjoint ranges.
 
     Yields (first address, last address, class), where the class holds the selectors that match the range.
     """
     size = 4 if version == 4 else 16
-    # Address ranges as (start, end, selector). The selector None marks a range that ``outside`` must not
-    # match.
-    spans: list[tuple[int, int, Selector | None]] = []
+    # Address ranges as (start, end, selector, whether the range is a hole that the selector does not match).
+    spans: list[tuple[int, int, Selector, bool]] = []
+    inside = [*subnets, *_NOT_OUTSIDE]
     for selector in selectors:
-        if selector == OUTSIDE:
-            spans.append((0, 1 << 8 * size, OUTSIDE))
-            spans += (
-                (int(p[0]), int(p[-1]) + 1, None) for p in (*subnets, *_NOT_OUTSIDE) if p.version == version
-            )
-        elif (prefix := prefix_of(selector)).version == version:
-            spans.append((int(prefix[0]), int(prefix[-1]) + 1, selector))
+        if selector.form is Form.PREFIX:
+            if (prefix := prefix_of(selector)).version == version:
+                spans.append((int(prefix[0]), int(prefix[-1]) + 1, selector, False))
+            continue
+        holes = inside
+        if selector.form is Form.INTERNET:
+            holes = [*inside, *NOT_PUBLIC, *map(ipaddress.ip_network, hosts), *exceptions_of(selector)]
+        spans.append((0, 1 << 8 * size, selector, False))
+        spans += ((int(p[0]), int(p[-1]) + 1, selector, True) for p in holes if p.version == version)
     # Address -> positions in ``spans`` of the ranges that start or end there.
     edges: dict[int, list[int]] = {}
-    for index, (start, end, _) in enumerate(spans):
+    for index, (start, end, *_) in enumerate(spans):
         edges.setdefault(start, []).append(index)
         edges.setdefault(end, []).append(index)
     active: set[int] = set()
     for start, end in itertools.pairwise(sorted(edges)):
         active.symmetric_difference_update(edges[start])
-        found = {spans[index][2] for index in active}
-        matching = frozenset(each for each in found if each and (each != OUTSIDE or None not in found))
+        found = {spans[index][2:] for index in active}
+        matching = frozenset(each for each, _ in found if (each, True) not in found)
         if matching:
             yield start.to_bytes(size, "big"), (end - 1).to_bytes(size, "big"), Class(version, matching)

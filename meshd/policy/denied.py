@@ -9,14 +9,16 @@ import msgspec
 from meshd.model import NetworkId, text_ip
 from meshd.policy import propagation, requests
 from meshd.policy.decide import EGRESS, Policy, decide
+from meshd.policy.domains import DomainRules
 from meshd.policy.enforce import Enforcer
 from meshd.policy.examine import Party, selector_for
 from meshd.policy.peers import Role, address_peer, endpoint_peer
 from meshd.policy.records import Policies
-from meshd.policy.selectors import ICMP, OUTSIDE, TCP, UDP, Ports
+from meshd.policy.selectors import ICMP, OUTSIDE, SCTP, TCP, UDP, Ports
 from meshd.policy.tables import Denied
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.tables import Tables
+from meshd.state.internet import host_addresses
 
 QUERY = "policy-denied"
 FLOWS_MAX = 2000  # limit on the flows that one host reports; a port scan produces far more
@@ -114,6 +116,10 @@ def _named(cluster: Cluster, network: NetworkId, entries: list[Denied]) -> Itera
         endpoint, other = cluster.endpoints[each.endpoint_id], others[each.peer_ip]
         own_ip = next((ip for ip in endpoint.ips if len(ip) == len(each.peer_ip)), b"")
         own = Party(endpoint.name, endpoint_peer(endpoint, own_ip))
+        if each.direction == EGRESS and (
+            names := cluster.part(DomainRules).names(each.endpoint_id, each.peer_ip)
+        ):
+            other = other._replace(peer=other.peer._replace(domains=names))
         source, destination = (own, other) if each.direction == EGRESS else (other, own)
         service = policy.services.get(destination.service)
         port = service.targets.get((each.protocol, each.port), each.port) if service else each.port
@@ -124,7 +130,7 @@ def _named(cluster: Cluster, network: NetworkId, entries: list[Denied]) -> Itera
         many = outsiders[each.endpoint_id, each.direction, each.protocol, each.port] > CALLERS_MAX
         if many and other.peer.role is Role.OUTSIDE:
             ends[other is destination] = str(OUTSIDE)
-        ports = [str(Ports(each.protocol, port, port))] if each.protocol in (TCP, UDP, ICMP) else []
+        ports = [str(Ports(each.protocol, port, port))] if each.protocol in (TCP, UDP, SCTP, ICMP) else []
         flow = DeniedFlow(
             shown, source.name, destination.name, str(Ports(each.protocol, each.port, each.port)), 0,
             "audit" if each.audit else "dropped", "egress" if each.direction == EGRESS else "ingress",
@@ -144,7 +150,8 @@ def _parties(tables: Tables, network: NetworkId, policy: Policy, ips: set[bytes]
         found |= {
             ip: Party(endpoint.name, endpoint_peer(endpoint, ip)) for ip in ips.intersection(endpoint.ips)
         }
+    hosts = host_addresses(tables.hosts.values())
     for ip in ips - found.keys():
-        peer = address_peer(tables.networks[network], ip)
+        peer = address_peer(tables.networks[network], ip, hosts)
         found[ip] = Party(peer.role.value if peer.role is Role.HOST else text_ip(ip), peer)
     return found

@@ -9,7 +9,7 @@ import trio
 from meshd.errors import BadRequest, Conflict, NotFound
 from meshd.model import Isolation, Item, NetworkId
 from meshd.networks import networks
-from meshd.policy import enforceable, records, requests
+from meshd.policy import enforceable, newrules, records, requests, spelling
 from meshd.policy.apply.order import Step
 from meshd.policy.propagation import Rollout
 from meshd.policy.records import Entry, Policies
@@ -55,15 +55,24 @@ class Editor:
             warnings = await self._take(item, Step(add=new), Step(remove=replaced))
         return Edited(wanted, bool(new or replaced), warnings)
 
-    async def allow(self, network: str, source: str, destination: str, ports: Sequence[str]) -> Edited:
+    async def allow(
+        self,
+        network: str,
+        source: str,
+        destination: str,
+        ports: Sequence[str],
+        exceptions: Sequence[str] = (),
+    ) -> Edited:
         """Add a rule. Raises BadRequest, NotFound, Conflict, Unavailable."""
         async with self.lock:
             item = networks.resolve(self._cluster, network)
             facts, policy = networks.facts(item), self._policies.of(item.id)
-            rule = requests.rule_of(item.id, source, destination, ports)
+            asked = requests.rule_of(item.id, source, destination, ports, exceptions)
+            rule = spelling.existing(asked, policy.rules, policy.services)
             if records.id_of(rule) in policy.rules:
-                return Edited([rule], False, [])
+                return Edited([rule], False, spelling.kept_meaning(asked, rule))
             requests.check_enforceable(facts)
+            newrules.check(self._cluster, facts, [rule])
             requests.check_counts(facts.name, len(policy.rules) + 1, 0)
             return Edited([rule], True, await self._take(item, Step(add=(rule,))))
 

@@ -1,7 +1,7 @@
 """Answers "may FROM reach TO?", where each end can stand for many endpoints or addresses. No I/O."""
 
 import ipaddress
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
 from typing import NamedTuple
 
 from meshd.errors import BadRequest
@@ -11,16 +11,21 @@ from meshd.policy.peers import Peer, Role, address_peer, endpoint_peer
 from meshd.policy.selectors import (
     HOST,
     ICMP,
+    INTERNET,
+    INTERNET_WORD,
     KEYWORDS,
     TCP,
     UDP,
     Form,
     Ports,
     Selector,
+    domain_patterns,
+    exceptions_of,
     matches,
     prefix_of,
 )
 from meshd.services.spec import port_maps
+from meshd.state.internet import NOT_PUBLIC
 
 APP_LABELS = ("app", "app.kubernetes.io/name")
 """A suggested rule selects an endpoint by one of these labels, if it has one, to cover its replicas too."""
@@ -57,6 +62,9 @@ class Scene(NamedTuple):
     endpoints: Sequence[Endpoint] = ()
     resolvers: Sequence[bytes] = ()  # the DNS servers of this host
     published: Mapping[str, tuple[str, ...]] = {}  # the published ports of each service, by its name
+    hosts: Set[bytes] = frozenset()  # the hosts' own public addresses
+    # By (an endpoint's address, an outside address): the names that the endpoint has resolved to it.
+    resolved: Mapping[tuple[bytes, bytes], tuple[str, ...]] = {}
 
     def examine(
         self, source: Selector, destination: Selector, ports: Ports, *, direct: bool = False
@@ -119,6 +127,8 @@ class Scene(NamedTuple):
 
     def _outcome(self, source: Party, destination: Party, port: Ports) -> Outcome:
         """Judge one flow. If the destination's service has this port, judge it as a call to the service."""
+        if names := self.resolved.get((source.peer.ip, destination.peer.ip)):
+            destination = destination._replace(peer=destination.peer._replace(domains=names))
         service = self.policy.services.get(destination.service)
         target = None if service is None else service.targets.get((port.protocol, port.first))
         verdict = decide(self.policy, source.peer, destination.peer, port.protocol, target or port.first)
@@ -136,10 +146,11 @@ class Scene(NamedTuple):
     def parties(self, selector: Selector) -> list[Party]:
         """Return the matching endpoints and addresses, but only one from each group with equal rights."""
         kinds: dict[object, Party] = {}
+        asked = {own: names for (own, _), names in self.resolved.items()}
         for party in self._all_parties(selector):
             peer, policy = party.peer, self.policy
             modes = policy.mode(peer, INGRESS), policy.mode(peer, EGRESS)
-            selectors = policy.selectors.matching(peer)
+            selectors = policy.selectors.matching(peer), asked.get(peer.ip)
             kinds.setdefault((peer.role, len(peer.ip), peer.resolver, party.service, selectors, modes), party)
         return [*kinds.values()]
 
@@ -150,11 +161,31 @@ class Scene(NamedTuple):
             yield from (each for each in self._endpoints(selector) if not matches(backends, each.peer))
         elif selector.form in (Form.NAME_OR_SERVICE, Form.NAME, Form.LABELS):
             yield from [*self._endpoints(selector)] or [_imagined(selector)]
+        elif selector.form is Form.DOMAIN:
+            below = (
+                each for each in self.policy.selectors.domains if selector in domain_patterns(each.value)
+            )
+            yield from self._domains([selector, *below])
         else:
             yield from self._endpoints(selector)
             yield from self._addresses(selector)
+            if selector.form in (Form.ANY, Form.OUTSIDE, Form.INTERNET):
+                yield from self._domains([*self.policy.selectors.domains])
             if selector.form is Form.ANY:
                 yield Party("a new endpoint", Peer(Role.ENDPOINT), imagined=True)
+
+    def _domains(self, selectors: Sequence[Selector]) -> Iterator[Party]:
+        """Yield each DNS name at a public address of each family, one that rules do not single out."""
+        ruled = self.policy.selectors
+
+        def mentions(peer: Peer) -> int:
+            ranges = sum(each.form is Form.PREFIX for each in ruled.matching(peer))
+            return ranges + sum(not matches(each, peer) for each in ruled.internet)
+
+        public = [each.peer for each in self._addresses(INTERNET)] if selectors else []
+        for size in sorted({len(peer.ip) for peer in public}):
+            peer = min((each for each in public if len(each.ip) == size), key=mentions)
+            yield from (Party(str(each), peer._replace(domains=(each.value,))) for each in selectors)
 
     def _backends(self, service: str) -> list[Party]:
         selector = self.policy.services[service].backends
@@ -178,6 +209,10 @@ class Scene(NamedTuple):
         prefixes += (
             prefix_of(each) for each in (selector, *self.policy.selectors) if each.form is Form.PREFIX
         )
+        if internet := [each for each in (selector, *self.policy.selectors) if each.form is Form.INTERNET]:
+            holes = [*NOT_PUBLIC, *map(ipaddress.ip_network, sorted(self.hosts))]
+            holes += (hole for each in internet for hole in exceptions_of(each))
+            prefixes += (each for each in holes if each.version in {subnet.version for subnet in subnets})
         ips = [ipaddress.ip_address(subnet.gateway).packed for subnet in self.network.subnets]
         for prefix in prefixes:
             ips.append(prefix.network_address.packed)
@@ -186,7 +221,7 @@ class Scene(NamedTuple):
         taken = {ip for endpoint in self.endpoints for ip in endpoint.ips}
         services = {ip: name for name, each in self.policy.services.items() for ip in each.ips}
         for ip in dict.fromkeys(ips):
-            peer = address_peer(self.network, ip)
+            peer = address_peer(self.network, ip, self.hosts)
             if ip in taken or not matches(selector, peer):
                 continue
             if ip in services:
@@ -194,7 +229,7 @@ class Scene(NamedTuple):
             elif selector.form is Form.PREFIX:
                 yield Party(text_ip(ip), peer._replace(resolver=ip in self.resolvers))
             elif peer.role is not Role.UNKNOWN:
-                yield Party(peer.role.value, peer)
+                yield Party(_kind_of(peer, selector) if internet else peer.role.value, peer)
 
     def _ports(self, source: Party, destination: Party, asked: Ports) -> list[Ports]:
         """Return sample ports from the range ``asked``: one for each part that has a uniform verdict."""
@@ -211,6 +246,13 @@ class Scene(NamedTuple):
         return [
             Ports(protocol, port, port) for protocol, port in sorted(flows) if asked.covers(protocol, port)
         ]
+
+
+def _kind_of(peer: Peer, asked: Selector) -> str:
+    """Name a sample address where rules tell the internet from the rest of ``outside``."""
+    if peer.role is not Role.OUTSIDE:
+        return str(peer.role.value)
+    return f"{INTERNET_WORD if asked.form is Form.INTERNET else peer.role.value} ({text_ip(peer.ip)})"
 
 
 def _imagined(selector: Selector) -> Party:
@@ -245,7 +287,7 @@ def _unambiguous(selector: Selector, policy: Policy) -> str:
     differs = service is not None and (
         service.backends != selector or any(port != target for (_, port), target in service.targets.items())
     )
-    return str(selector) if differs or name in KEYWORDS or name[0].isdigit() else name
+    return str(selector) if differs or name in (*KEYWORDS, INTERNET_WORD) or name[0].isdigit() else name
 
 
 def explain(outcome: Outcome) -> str:

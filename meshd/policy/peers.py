@@ -2,10 +2,12 @@
 
 import enum
 import ipaddress
+from collections.abc import Collection
 from typing import NamedTuple
 
 from meshd.model import Endpoint, Network
 from meshd.plan import names
+from meshd.state.internet import is_public
 from meshd.state.names import names_of
 
 BROADCAST = bytes([255] * 4)
@@ -32,6 +34,8 @@ class Peer(NamedTuple):
     labels: tuple[str, ...] = ()  # the endpoint's labels as "key=value", sorted
     pending: bool = False  # the container runtime may still add names and labels
     resolver: bool = False  # this is one of the host's DNS servers; queries to it are redirected to meshd
+    internet: bool = False  # this is an outside address that is public, and not a host's own
+    domains: tuple[str, ...] = ()  # the DNS names that the caller has resolved to this outside address
 
 
 def endpoint_peer(endpoint: Endpoint, ip: bytes = b"") -> Peer:
@@ -41,8 +45,8 @@ def endpoint_peer(endpoint: Endpoint, ip: bytes = b"") -> Peer:
     return Peer(Role.ENDPOINT, ip, tuple(names_of(endpoint)), endpoint.labels, endpoint.labels_pending)
 
 
-def address_peer(network: Network, ip: bytes) -> Peer:
-    """Describe an address that belongs to no endpoint or service of the network."""
+def address_peer(network: Network, ip: bytes, hosts: Collection[bytes] = ()) -> Peer:
+    """Describe an address that belongs to no endpoint or service. ``hosts`` are the hosts' own addresses."""
     address = ipaddress.ip_address(ip)
     if str(address) in names.NAME_SERVERS:
         return Peer(Role.DAEMON, ip)
@@ -50,4 +54,6 @@ def address_peer(network: Network, ip: bytes) -> Peer:
         return Peer(Role.HOST, ip)
     inside = any(address in ipaddress.ip_network(subnet.cidr) for subnet in network.subnets)
     inside |= address.is_multicast or ip == BROADCAST or (address.version == 6 and address.is_link_local)
-    return Peer(Role.UNKNOWN if inside else Role.OUTSIDE, ip)
+    if inside:
+        return Peer(Role.UNKNOWN, ip)
+    return Peer(Role.OUTSIDE, ip, internet=is_public(ip) and ip not in hosts)

@@ -1,6 +1,6 @@
 """Validates and builds the rules and isolations that an operator asks for, and describes them. No I/O."""
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 
 import msgspec
 
@@ -8,10 +8,20 @@ from meshd import shell
 from meshd.errors import BadRequest, Conflict
 from meshd.model import HOST_NETNS, Attachment, Endpoint, Isolation, Network, NetworkId, Rule
 from meshd.plan import names
+from meshd.policy import spelling
 from meshd.policy.decide import EGRESS, INGRESS, ISOLATABLE, Policy
 from meshd.policy.records import Entry
 from meshd.policy.rules import Served
-from meshd.policy.selectors import KEYWORDS, Form, Selector, parse_ports, parse_selector
+from meshd.policy.selectors import (
+    INTERNET_WORD,
+    KEYWORDS,
+    Form,
+    Selector,
+    excepting,
+    parse_end,
+    parse_ports,
+    parse_selector,
+)
 from meshd.state.networks import allowed
 from meshd.state.networks.lan import LAN_DRIVERS
 
@@ -19,16 +29,32 @@ RULES_MAX = 20_000  # per network
 ISOLATIONS_MAX = 256  # isolations per network; limited because each tombstone lists all other isolations
 POSES = "can send from other endpoints' addresses"
 
-_NO_ENDPOINT = (Form.HOST, Form.OUTSIDE)
+_NO_ENDPOINT = (Form.HOST, Form.OUTSIDE, Form.INTERNET, Form.DOMAIN)
 
 
-def rule_of(network: NetworkId, source: str, destination: str, ports: Iterable[str]) -> Rule:
-    """Validate a rule and return it in canonical form. Raises BadRequest."""
-    ends = parse_selector(source), parse_selector(destination)
+def rule_of(
+    network: NetworkId, source: str, destination: str, ports: Iterable[str], exceptions: Sequence[str] = ()
+) -> Rule:
+    """Validate a rule as the operator wrote it, and return it in canonical form. Raises BadRequest."""
+    ends = [parse_end(source), parse_end(destination)]
+    check_caller(ends[0])
     if all(end.form in _NO_ENDPOINT for end in ends):
-        what = f"a rule from {ends[0]} to {ends[1]} has no effect, because only endpoints are isolated"
+        what = f"a rule from {source} to {destination} has no effect, because only endpoints are isolated"
         raise BadRequest(what, "select endpoints on at least one side")
+    if exceptions and not any(end.form is Form.INTERNET for end in ends):
+        what = f"a rule from {source} to {destination} cannot have exceptions"
+        raise BadRequest(what, f"only the selector {INTERNET_WORD} can leave addresses out")
+    ends = [excepting(end, exceptions) if end.form is Form.INTERNET else end for end in ends]
     return Rule(network, str(ends[0]), str(ends[1]), tuple(map(str, parse_ports(ports))))
+
+
+def check_caller(selector: Selector) -> None:
+    """Raise BadRequest if a selector cannot describe the side that opens a connection."""
+    if selector.form is Form.DOMAIN:
+        raise BadRequest(
+            f"{selector} can only be a destination, because meshd does not learn the name of a caller",
+            "select callers by their addresses, as a CIDR",
+        )
 
 
 def isolations_of(
@@ -119,7 +145,14 @@ def direction_of(isolation: Isolation) -> str:
 def described(entry: Entry) -> str:
     """Describe a rule or an isolation in a few words."""
     if isinstance(entry, Rule):
-        return f"from {entry.source} to {entry.destination}, {' '.join(entry.ports) or 'all traffic'}"
+        source, destination, exceptions = spelling.of_rule(entry)
+        but = f" except {' '.join(exceptions)}" if exceptions else ""
+        ends = (
+            f"{source}{but} to {destination}"
+            if source == INTERNET_WORD
+            else f"{source} to {destination}{but}"
+        )
+        return f"from {ends}, {' '.join(entry.ports) or 'all traffic'}"
     return f"{entry.selector}, {direction_of(entry)}{', audit' if entry.audit else ''}"
 
 

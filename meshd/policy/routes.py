@@ -7,20 +7,20 @@ import msgspec
 from meshd.http.route import SWITCH, Call, Made, Query, Route
 from meshd.model import Rule
 from meshd.networks import networks
-from meshd.policy import denied, records, scenes
+from meshd.policy import denied, records, scenes, spelling
 from meshd.policy.decide import EGRESS
 from meshd.policy.editor import Edited, Editor
-from meshd.policy.records import Entry
+from meshd.policy.records import Entry, Policies
 from meshd.runtime.cluster import Cluster
 
 Text = Annotated[str, msgspec.Meta(min_length=1, max_length=255)]
-FROM_TO = {"source": "from", "destination": "to"}
+FROM_TO = {"source": "from", "destination": "to", "exceptions": "except"}
 
 NETWORK = Query("network", "Only this network.")
 TEST = (
     Query("from", "The selector of the side that opens the connection.", required=True),
     Query("to", "The selector of the other side.", required=True),
-    Query("port", "PORT[-PORT][/udp] or icmp. By default, all traffic."),
+    Query("port", "PORT[-PORT][/udp|/sctp] or icmp. By default, all traffic."),
     Query("network", "The network, if the two selectors leave it open."),
 )
 FUTURE = Query("future", "1: a selector may stand for an endpoint that is not running.", SWITCH)
@@ -37,12 +37,16 @@ class IsolateRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class AllowRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True, rename=FROM_TO):
-    """A rule. Each port is PORT[-PORT][/udp] or icmp. Without ports, the rule allows all traffic."""
+    """A rule. Each port is PORT[-PORT][/udp|/sctp] or icmp. Without ports, the rule allows all traffic.
+
+    ``except`` lists the addresses or CIDRs that the selector internet leaves out.
+    """
 
     network: Text
     source: Text
     destination: Text
     ports: tuple[Text, ...] = ()
+    exceptions: tuple[Text, ...] = ()
 
 
 class PolicyEntry(msgspec.Struct, frozen=True, rename=FROM_TO):
@@ -57,6 +61,7 @@ class PolicyEntry(msgspec.Struct, frozen=True, rename=FROM_TO):
     source: str | None = None
     destination: str | None = None
     ports: list[str] | None = None
+    exceptions: list[str] | None = None
 
 
 class PolicyChange(msgspec.Struct, frozen=True):
@@ -80,8 +85,15 @@ class PolicyRemoval(msgspec.Struct, frozen=True):
 def _show(cluster: Cluster, entry: Entry) -> PolicyEntry:
     id_, network = records.id_of(entry).hex(), cluster.networks.shown(entry.network) or entry.network.hex()
     if isinstance(entry, Rule):
+        source, to, exceptions = spelling.of_rule(entry, cluster.part(Policies).of(entry.network).services)
         return PolicyEntry(
-            id_, network, "rule", source=entry.source, destination=entry.destination, ports=[*entry.ports]
+            id_,
+            network,
+            "rule",
+            source=source,
+            destination=to,
+            ports=[*entry.ports],
+            exceptions=[*exceptions],
         )
     return PolicyEntry(
         id_, network, "isolation", entry.selector, "egress" if entry.egress else "ingress", entry.audit
@@ -121,7 +133,9 @@ async def _isolate_endpoints(call: Call, body: IsolateRequest) -> Made[PolicyCha
 
 async def _add_rule(call: Call, body: AllowRequest) -> Made[PolicyChange]:
     """Allow connections from one selector to another."""
-    edited = await call.cluster.part(Editor).allow(body.network, body.source, body.destination, body.ports)
+    edited = await call.cluster.part(Editor).allow(
+        body.network, body.source, body.destination, body.ports, body.exceptions
+    )
     return _made(call.cluster, edited)
 
 
@@ -133,7 +147,9 @@ async def _remove_policy_entry(call: Call) -> PolicyRemoval:
 async def _test_policy(call: Call) -> scenes.Judgement:
     """Judge a flow by the policy, without sending a packet."""
     source, destination, port, network = (call.request.query.get(each.name, "") for each in TEST)
-    return scenes.judge(call.cluster, source, destination, port, network, future=call.switch("future"))
+    return await scenes.judge_with_lookups(
+        call.cluster, source, destination, port, network, future=call.switch("future")
+    )
 
 
 async def _list_denied(call: Call) -> denied.Denials:

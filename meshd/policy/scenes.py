@@ -1,22 +1,25 @@
 """Judges flows among the cluster's running endpoints, for `policy test` and `trace`."""
 
+import contextlib
 import ipaddress
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 
 import msgspec
 
 from meshd.dns.server import Resolver
-from meshd.errors import Conflict, NotFound
+from meshd.errors import Conflict, NotFound, Unavailable
 from meshd.model import Endpoint, Isolation, NetworkId, Rule
 from meshd.networks import networks
 from meshd.plan.firewall import isolates_ports
-from meshd.policy import requests
+from meshd.policy import domains, propagation, requests, spelling
 from meshd.policy.decide import Policy
 from meshd.policy.examine import Outcome, Party, Scene, explain, imagined_note, selector_for, short_id
-from meshd.policy.peers import Role, endpoint_peer
+from meshd.policy.newrules import CAPABILITY
+from meshd.policy.peers import Role, address_peer, endpoint_peer
 from meshd.policy.records import Entry, Policies
 from meshd.policy.selectors import (
     ALL_PORTS,
+    DOMAIN_PREFIX,
     ICMP,
     TCP,
     UDP,
@@ -24,14 +27,16 @@ from meshd.policy.selectors import (
     Ports,
     Selector,
     matches,
+    parse_end,
     parse_port,
     parse_selector,
     prefix_of,
 )
-from meshd.policy.unmatched import advice, no_match, unmatched
+from meshd.policy.unmatched import advice, no_match, shadowed, unmatched
 from meshd.runtime.cluster import Cluster
 from meshd.services.table import ServiceTable
 from meshd.state import labels
+from meshd.state.internet import host_addresses
 
 BY_NAME = (Form.NAME, Form.NAME_OR_SERVICE)
 
@@ -58,7 +63,33 @@ def scene_of(cluster: Cluster, network: NetworkId, endpoints: Iterable[Endpoint]
         endpoints = (cluster.endpoints[id_] for id_ in cluster.endpoints.on(network))
     published = {each.name: each.published for each in cluster.part(ServiceTable).on(network).values()}
     policy = cluster.part(Policies).of(network)
-    return Scene(cluster.networks[network], policy, [*endpoints], resolvers(cluster), published)
+    hosts = host_addresses(cluster.hosts.values())
+    return Scene(cluster.networks[network], policy, [*endpoints], resolvers(cluster), published, hosts)
+
+
+async def _resolved(
+    cluster: Cluster, network: NetworkId, callers: Iterable[Endpoint], called: Selector
+) -> Mapping[tuple[bytes, bytes], tuple[str, ...]]:
+    """Ask the callers' hosts which names they have resolved to a single address. Raises Unavailable."""
+    if not cluster.part(Policies).of(network).selectors.domains or called.form is not Form.PREFIX:
+        return {}
+    ip = prefix_of(called)[0].packed
+    if (
+        prefix_of(called).num_addresses > 1
+        or address_peer(cluster.networks[network], ip).role is not Role.OUTSIDE
+    ):
+        return {}
+    hosts = {each.host for each in callers} & cluster.members.keys()
+    hosts = {
+        each for each in hosts if each == cluster.me or CAPABILITY in cluster.members[each].facts.features
+    }
+    answers = await propagation.ask_each(cluster, hosts, domains.QUERY, (network, ip), domains.Answer)
+    if silent := hosts - answers.keys():
+        raise Unavailable(
+            f"the verdict depends on DNS lookups, and {propagation.named(cluster, silent)} did not answer",
+            "try again, or test the name instead of the address, as domain:NAME",
+        )
+    return {(own, ip): names for answer in answers.values() for own, names in answer}
 
 
 def resolvers(cluster: Cluster) -> list[bytes]:
@@ -73,7 +104,36 @@ def judge(
 
     Unless ``future`` is set, a name, service or label selector must match a running endpoint.
     """
-    ends = parse_selector(source), parse_selector(destination)
+    if isinstance(asked := _question(cluster, source, destination, port, network, future=future), Judgement):
+        return asked
+    id_, scene, ends, ports = asked
+    return _judgement(cluster, id_, scene, scene.examine(*ends, ports), ends, ports)
+
+
+async def judge_with_lookups(
+    cluster: Cluster, source: str, destination: str, port: str, network: str, *, future: bool = False
+) -> Judgement:
+    """Like ``judge``, but count the names that callers have resolved. Also raises Unavailable."""
+    if isinstance(asked := _question(cluster, source, destination, port, network, future=future), Judgement):
+        return asked
+    id_, scene, ends, ports = asked
+    service = scene.policy.services.get(ends[0].value) if ends[0].form is Form.NAME_OR_SERVICE else None
+    meant = [ends[0], *([service.backends] if service else [])]
+    callers = (
+        each
+        for each in scene.endpoints
+        if any(matches(one, endpoint_peer(each, ip)) for one in meant for ip in each.ips)
+    )
+    scene = scene._replace(resolved=await _resolved(cluster, id_, callers, ends[1]))
+    return _judgement(cluster, id_, scene, scene.examine(*ends, ports), ends, ports)
+
+
+def _question(
+    cluster: Cluster, source: str, destination: str, port: str, network: str, *, future: bool
+) -> tuple[NetworkId, Scene, tuple[Selector, Selector], Ports] | Judgement:
+    """Parse the arguments of `policy test`, and find their network. Without one, return the verdict."""
+    ends = parse_end(source), parse_end(destination)
+    requests.check_caller(ends[0])
     ports = parse_port(port) if port else ALL_PORTS
     among = [networks.resolve(cluster, network).id] if network else list(cluster.networks)
     scenes = {id_: scene_of(cluster, id_) for id_ in among}
@@ -82,7 +142,8 @@ def judge(
         if not home and end.form in BY_NAME and not future:
             where = f" on network {network}" if network else ""
             raise NotFound(
-                f"there is no endpoint or service {end.value}{where}", "meshctl endpoint ls lists them"
+                f"there is no endpoint or service {end.value}{where}{advice(end)}",
+                "meshctl endpoint ls lists them",
             )
     if all(homes) and not homes[0] & homes[1]:
         return Judgement(False, f"{source} and {destination} share no network, and networks are kept apart")
@@ -98,11 +159,10 @@ def judge(
             no_match(cluster.networks.shown(id_) or "", absent) + advice(absent[0]),
             "to test an endpoint that is not running, add --future",
         )
-    outcomes = scenes[id_].examine(*ends, ports)
-    return _judgement(cluster, id_, scenes[id_], outcomes, ends, ports)
+    return id_, scenes[id_], ends, ports
 
 
-def judge_trace(
+async def judge_trace(
     cluster: Cluster, source: Endpoint, target: Endpoint | None, ip: str, port: int, *, udp: bool = False
 ) -> Judgement | None:
     """Judge the flow that `meshctl trace` probes, which is a ping if ``port`` is 0.
@@ -112,6 +172,10 @@ def judge_trace(
     if not cluster.part(Policies).of(source.network).isolations:
         return None
     scene = scene_of(cluster, source.network, None if target is None else [target])
+    with contextlib.suppress(Unavailable):  # the trace itself reports a host that does not answer
+        scene = scene._replace(
+            resolved=await _resolved(cluster, source.network, [source], parse_selector(ip))
+        )
     called = scene.parties(parse_selector(ip))
     if any(each.imagined for each in called):
         return None
@@ -128,10 +192,10 @@ def notes_on(cluster: Cluster, entries: Sequence[Entry]) -> list[str]:
     if network not in cluster.networks:
         return []
     shown, services = cluster.networks.shown(network) or "", cluster.part(Policies).of(network).services
-    endpoints = (cluster.endpoints[id_] for id_ in cluster.endpoints.on(network))
+    endpoints = [cluster.endpoints[id_] for id_ in cluster.endpoints.on(network)]
     if isinstance(first, Rule):
-        ends = map(parse_selector, (first.source, first.destination))
-        return [
+        ends = [*map(parse_selector, (first.source, first.destination))]
+        return shadowed(ends, endpoints, services) + [
             f"{no_match(shown, [each])}, so this allows only endpoints that start later{advice(each)}"
             for each in unmatched(ends, endpoints, services)
         ]
@@ -181,11 +245,16 @@ def _judgement(
         )
     if verdict.dropped and any(each.verdict.allowed for each in outcomes):
         reason += "; other flows between them are allowed"
+    by_name = any(scene.policy.rules[each].destination.startswith(DOMAIN_PREFIX) for each in verdict.rules)
+    if verdict.rules and worst.destination.name.startswith(DOMAIN_PREFIX) and not by_name:
+        reason += ", if the name has a public address"
     if note := imagined_note([worst]):
         reason += f" ({note})"
     # The suggested rule covers the whole address or port range that was asked about, not just the sample.
     ends = [
-        str(end) if party.peer.role is Role.OUTSIDE and end else selector_for(party.peer, scene.policy)
+        spelling.of_selector(end)
+        if party.peer.role is Role.OUTSIDE and end
+        else selector_for(party.peer, scene.policy)
         for party, end in zip(worst[:2], asked, strict=True)
     ]
     port = worst.ports if ports.protocol and ports.first == ports.last else ports

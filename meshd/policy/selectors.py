@@ -1,11 +1,16 @@
-"""Parses the selectors and ports of rules, and finds the selectors that match one end of a flow. No I/O."""
+"""Parses the selectors and ports of rules, and finds the selectors that match one end of a flow. No I/O.
+
+A host ignores a rule whose selectors or ports it cannot parse. So the recorded text of a new kind of selector
+must be an error for all earlier versions, which is why ``internet`` is recorded as ``internet:all``: the bare
+word is an endpoint's name to them, and remains one in records.
+"""
 
 import enum
 import functools
 import ipaddress
 import re
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple, TypeVar
 
 from meshd.errors import BadRequest
@@ -17,11 +22,20 @@ K = TypeVar("K")
 SELECTOR_MAX_CHARS = 255
 PORTS_MAX = 64  # limit on the ports and port ranges of one rule
 NAME_PREFIX = "name:"
-FORMS = "a selector is a name, a service, labels (app=web,tier=front), a CIDR, host, outside or *"
+DOMAIN_PREFIX = "domain:"
+WILDCARD = "*."
+INTERNET_WORD = "internet"
+SERVICE_INTERNET = "service:internet"  # how to name a service that is called internet
+FORMS = (
+    "a selector is a name, a service, labels (app=web,tier=front), a CIDR, domain:NAME, host, outside, "
+    "internet or *"
+)
 
 _NAME = re.compile(r"[a-z0-9_][a-z0-9_.-]{0,62}")
 _NUMERIC = re.compile(r"[0-9]+(\.[0-9]*)+")  # a mistyped address must not pass as a name
-_PORTS = re.compile(r"([0-9]{1,5})(?:-([0-9]{1,5}))?(?:/(tcp|udp))?")
+_PORTS = re.compile(r"([0-9]{1,5})(?:-([0-9]{1,5}))?(?:/(tcp|udp|sctp))?")
+_DNS_LABEL = re.compile(r"[a-z0-9_]([a-z0-9_-]{0,61}[a-z0-9_])?")
+_Prefix = ipaddress.IPv4Network | ipaddress.IPv6Network
 
 
 class Form(enum.IntEnum):
@@ -34,6 +48,8 @@ class Form(enum.IntEnum):
     LABELS = enum.auto()  # endpoints that have all of the selector's labels
     NAME = enum.auto()  # endpoints with the given name or alias; written name:NAME
     NAME_OR_SERVICE = enum.auto()  # endpoints with the given name, and backends of the service so named
+    INTERNET = enum.auto()  # public outside addresses; written internet:all, then -CIDR for each exception
+    DOMAIN = enum.auto()  # the outside addresses to which the caller resolved a DNS name; written domain:NAME
 
 
 class Selector(NamedTuple):
@@ -43,15 +59,25 @@ class Selector(NamedTuple):
     value: str
 
     def __str__(self) -> str:
-        return NAME_PREFIX + self.value if self.form is Form.NAME else self.value
+        return _PREFIXES.get(self.form, "") + self.value
 
+
+_PREFIXES = {Form.NAME: NAME_PREFIX, Form.DOMAIN: DOMAIN_PREFIX}
 
 ANY, HOST, OUTSIDE = Selector(Form.ANY, "*"), Selector(Form.HOST, "host"), Selector(Form.OUTSIDE, "outside")
 KEYWORDS = {selector.value: selector for selector in (ANY, HOST, OUTSIDE)}
+INTERNET = Selector(Form.INTERNET, "internet:all")
+
+
+def parse_end(text: str) -> Selector:
+    """Parse one end of a rule or a test, as an operator writes it. Raises BadRequest."""
+    if text.lower() == SERVICE_INTERNET:
+        return Selector(Form.NAME_OR_SERVICE, INTERNET_WORD)
+    return INTERNET if text.lower() == INTERNET_WORD else parse_selector(text)
 
 
 def parse_selector(text: str) -> Selector:
-    """Parse a selector. Raises BadRequest."""
+    """Parse a selector as records hold it, where ``internet`` is a name. Raises BadRequest."""
     if len(text) > SELECTOR_MAX_CHARS:
         raise BadRequest(f"a selector has {len(text)} characters; the limit is {SELECTOR_MAX_CHARS}")
     if "=" in text:
@@ -59,12 +85,66 @@ def parse_selector(text: str) -> Selector:
     lower = text.lower()
     if lower in KEYWORDS:
         return KEYWORDS[lower]
+    if lower.startswith(DOMAIN_PREFIX):
+        return Selector(Form.DOMAIN, _parse_domain(text[len(DOMAIN_PREFIX) :]))
+    if lower.partition("-")[0] == INTERNET.value:
+        return excepting(INTERNET, lower.split("-")[1:])
     name = lower.removeprefix(NAME_PREFIX)
     if name == lower and (":" in text or "/" in text or _NUMERIC.fullmatch(text)):
         return Selector(Form.PREFIX, _parse_prefix(text))
     if not _NAME.fullmatch(name):
         raise BadRequest(f"{text[:80]!r} is not a selector", FORMS)
     return Selector(Form.NAME_OR_SERVICE if name == lower else Form.NAME, name)
+
+
+def _parse_domain(text: str) -> str:
+    name = text.lower().removesuffix(".")
+    parts = name.removeprefix(WILDCARD).split(".")
+    if not text.isascii():
+        hint = "write an international name in its ASCII form, which starts with xn--"
+    elif "*" in parts[0] and not parts[1:]:
+        hint = "to allow every public address, use the selector internet"
+    elif parts[-1].isdecimal():
+        hint = f"write an address without {DOMAIN_PREFIX}"
+    elif not all(map(_DNS_LABEL.fullmatch, parts)):
+        hint = (
+            "write domain:api.example.com, or domain:*.example.com for all names below; give ports separately"
+        )
+    else:
+        return name
+    raise BadRequest(f"{text[:80]!r} is not a domain name", hint)
+
+
+def domain_patterns(name: str) -> Iterator[Selector]:
+    """Yield every DOMAIN selector that matches a DNS name: the name, and a wildcard for each parent."""
+    yield Selector(Form.DOMAIN, name)
+    while name := name.partition(".")[2]:
+        yield Selector(Form.DOMAIN, WILDCARD + name)
+
+
+def excepting(selector: Selector, texts: Sequence[str]) -> Selector:
+    """Return an INTERNET selector with further addresses or CIDRs left out. Raises BadRequest."""
+    try:
+        prefixes = {*exceptions_of(selector), *(ipaddress.ip_network(_parse_prefix(each)) for each in texts)}
+    except BadRequest as error:
+        hint = "an exception is an address or a CIDR" if error.hint == FORMS else error.hint
+        raise BadRequest(error.what, hint) from None
+    ordered = sorted(prefixes, key=lambda each: (each.version, each))
+    value = "-".join([INTERNET.value, *(str(each) for each in ordered)])
+    if len(value) > SELECTOR_MAX_CHARS:
+        room = SELECTOR_MAX_CHARS - len(INTERNET.value) - 1
+        raise BadRequest(
+            f"the {len(ordered)} exceptions are too long: a rule has room for {room} characters of them",
+            "combine them into wider ranges",
+        )
+    return Selector(Form.INTERNET, value)
+
+
+@functools.lru_cache(4096)
+def exceptions_of(selector: Selector) -> tuple[_Prefix, ...]:
+    """Return the CIDRs that an INTERNET selector leaves out. Other selectors have none."""
+    texts = selector.value.split("-")[1:] if selector.form is Form.INTERNET else []
+    return tuple(map(ipaddress.ip_network, texts))
 
 
 def _parse_prefix(text: str) -> str:
@@ -81,7 +161,7 @@ def _parse_prefix(text: str) -> str:
 
 
 @functools.lru_cache(4096)
-def prefix_of(selector: Selector) -> ipaddress.IPv4Network | ipaddress.IPv6Network:
+def prefix_of(selector: Selector) -> _Prefix:
     """Return the CIDR of a PREFIX selector."""
     return ipaddress.ip_network(selector.value)
 
@@ -99,6 +179,11 @@ def matches(selector: Selector, peer: Peer) -> bool:
             return bool(peer.ip) and ipaddress.ip_address(peer.ip) in prefix_of(selector)
         case Form.LABELS:
             return labels.matches(peer.labels, selector.value.split(","))
+        case Form.INTERNET:
+            left_out = exceptions_of(selector) if peer.ip else ()
+            return peer.internet and not any(ipaddress.ip_address(peer.ip) in each for each in left_out)
+        case Form.DOMAIN:
+            return any(selector in domain_patterns(name) for name in peer.domains)
         case _:
             return selector.value in peer.names
 
@@ -113,6 +198,8 @@ class SelectorIndex:
         self._label_paths: Counter[str] = Counter()
         # Counts the CIDR selectors by (IP version, prefix length).
         self._lengths: Counter[tuple[int, int]] = Counter()
+        self.internet: Counter[Selector] = Counter()  # the INTERNET selectors, which differ in exceptions
+        self.domains: Counter[Selector] = Counter()  # the DOMAIN selectors
 
     def __iter__(self) -> Iterator[Selector]:
         return iter(self._uses)
@@ -126,6 +213,10 @@ class SelectorIndex:
         if selector.form is Form.PREFIX:
             prefix = prefix_of(selector)
             _count(self._lengths, (prefix.version, prefix.prefixlen), change)
+        elif selector.form is Form.INTERNET:
+            _count(self.internet, selector, change)
+        elif selector.form is Form.DOMAIN:
+            _count(self.domains, selector, change)
         elif selector.form is Form.LABELS:
             parts = selector.value.split(",")
             for end in range(1, len(parts) + 1):
@@ -136,6 +227,9 @@ class SelectorIndex:
         found = [keyword for keyword in KEYWORDS.values() if matches(keyword, peer)]
         found += (Selector(Form.NAME, name) for name in peer.names)
         found += (Selector(Form.LABELS, path) for path in self._paths("", peer.labels))
+        if peer.role is Role.OUTSIDE:
+            found += (each for each in self.internet if matches(each, peer))
+            found += (each for name in peer.domains for each in domain_patterns(name))
         if peer.ip and self._lengths:
             ip = ipaddress.ip_address(peer.ip)
             found += (
@@ -158,14 +252,14 @@ def _count(counter: Counter[K], key: K, change: int) -> None:
         del counter[key]
 
 
-TCP, UDP, ICMP = "tcp", "udp", "icmp"
+TCP, UDP, SCTP, ICMP = "tcp", "udp", "sctp", "icmp"
 
 
 class Ports(NamedTuple):
     """A protocol and a range of destination ports. ``str()`` gives the canonical text."""
 
-    protocol: str  # TCP, UDP, ICMP (echo requests, in both families), or "" for all three
-    first: int = 0  # the first port; 0 unless the protocol is TCP or UDP
+    protocol: str  # TCP, UDP, SCTP, ICMP (echo requests, in both families), or "" for all traffic
+    first: int = 0  # the first port; 0 if the protocol has no ports
     last: int = 0
 
     def __str__(self) -> str:
@@ -182,14 +276,14 @@ ALL_PORTS = Ports("")
 
 
 def parse_port(text: str) -> Ports:
-    """Parse PORT[-PORT][/tcp|/udp] or icmp. Raises BadRequest."""
+    """Parse PORT[-PORT][/tcp|/udp|/sctp] or icmp. Raises BadRequest."""
     if text.lower() == ICMP:
         return Ports(ICMP)
     if found := _PORTS.fullmatch(text.lower()):
         first, last = int(found[1]), int(found[2] or found[1])
         if 1 <= first <= last <= 65535:
             return Ports(found[3] or TCP, first, last)
-    hint = "write it as 5432, 53/udp, 8000-8100 or icmp, with numbers from 1 to 65535"
+    hint = "write it as 5432, 53/udp, 3868/sctp, 8000-8100 or icmp, with numbers from 1 to 65535"
     raise BadRequest(f"{text[:80]!r} is not a port or a range of ports", hint)
 
 

@@ -4,7 +4,7 @@ import contextlib
 import ipaddress
 import itertools
 import sys
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Set
 from typing import NamedTuple
 
 from meshd.model import Attachment, Endpoint, EndpointId, HostId, Network, NetworkId
@@ -14,6 +14,7 @@ from meshd.plan.rulesets import Ruleset
 from meshd.policy.chains import CHAINS, IN, OUT, OUTCOMES, SETS
 from meshd.policy.classes import ClassNumbers, Index, NetworkElements, Side, version_of
 from meshd.policy.decide import EGRESS, INGRESS, Mode
+from meshd.policy.lookups import Lookups, Resolved
 from meshd.policy.peers import endpoint_peer
 from meshd.policy.records import Policies, Update
 from meshd.policy.requests import check_attach
@@ -60,6 +61,10 @@ class PolicyTables(Ruleset):
         """Whether the rules track connections, which they do while any endpoint has a bridge port."""
         self.restore: Callable[[Callable[[str], Elements], set[str]], Elements] = lambda *_: {}
         """Returns the tracked connections that new tables start with (Connections.starting)."""
+        self.lookups: Mapping[EndpointId, Lookups] = {}
+        """The answers that local endpoints have received for the names in domain rules."""
+        self.host_addresses: Callable[[], Set[bytes]] = frozenset
+        """Returns the hosts' own public addresses."""
         self._me = me
         self._policies = policies
         self._networks = networks
@@ -103,6 +108,17 @@ class PolicyTables(Ruleset):
         """Note that a network's record or subnets have changed."""
         if network in self._elements and self._elements[network].put_network(self._networks.get(network)):
             self._flush_soon(network)
+
+    def hosts_changed(self) -> None:
+        """Note that the hosts' own addresses may have changed."""
+        if self._elements:
+            self.defer(self._put_hosts)
+
+    def lookups_changed(self, id_: EndpointId, ips: Iterable[bytes]) -> None:
+        """Note that a local endpoint's names for these addresses have changed."""
+        if (port := self.ports.get(id_)) is not None:
+            self._put_resolved(port, ips, self.lookups.get(id_))
+            self._flush_soon(port.network)
 
     def set_resolvers(self, resolvers: Iterable[str]) -> None:
         """Set the DNS servers of this host, which every endpoint may query."""
@@ -226,6 +242,17 @@ class PolicyTables(Ruleset):
             self._put_resolvers = resolvers
             self.put("resolvers", self._resolver_elements(resolvers))
 
+    def _put_hosts(self) -> None:
+        addresses = self.host_addresses()
+        for network, elements in self._elements.items():
+            elements.put_hosts(addresses)
+            self._flush_soon(network)
+
+    def _put_resolved(self, port: Port, ips: Iterable[bytes], lookups: Lookups | None) -> None:
+        restricted = any(side.way == OUT for side in port.sides)
+        for ip in ips if restricted else ():
+            self._elements[port.network].put_resolved(port.name, ip, lookups[ip] if lookups else Resolved())
+
     def _resolver_elements(self, resolvers: Iterable[str]) -> Elements:
         found: Elements = {}
         for text in resolvers:
@@ -247,12 +274,14 @@ class PolicyTables(Ruleset):
             self._ports_on.remove([before.network], id_)
             staying = port.sides if port and port.network == before.network else frozenset()
             self._elements[before.network].put_sides(before.sides, staying & before.sides)
+            self._put_resolved(before, self.lookups.get(id_, ()), None)
             self._stale_networks.add(before.network)
         if port is not None:
             self.ports[id_] = port
             self._ports_on.add([port.network], id_)
             stayed = before.sides if before and before.network == port.network else frozenset()
             self._elements_of(port.network).put_sides(stayed & port.sides, port.sides)
+            self._put_resolved(port, self.lookups.get(id_, ()), self.lookups.get(id_))
             self._stale_networks.add(port.network)
 
     def _isolate(self, endpoint: Endpoint, name: str) -> Port | None:
@@ -284,6 +313,7 @@ class PolicyTables(Ruleset):
             policy = self._policies.of(network)
             self._elements[network] = NetworkElements(self, self._numbers, network, policy)
             self._elements[network].put_network(self._networks.get(network))
+            self._elements[network].put_hosts(self.host_addresses())
             for id_ in self._on(network, self._endpoints.on(network)):
                 self._put_peer(network, id_, self._endpoint(id_))
             for name in policy.services:

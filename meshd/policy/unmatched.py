@@ -1,11 +1,18 @@
 """Finds the selectors that match no endpoint, as happens after a typing error. No I/O."""
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Container, Iterable, Mapping
 
 from meshd.model import Endpoint
 from meshd.policy.peers import Role, endpoint_peer
 from meshd.policy.rules import Served
-from meshd.policy.selectors import Form, Selector, SelectorIndex
+from meshd.policy.selectors import (
+    DOMAIN_PREFIX,
+    INTERNET_WORD,
+    SERVICE_INTERNET,
+    Form,
+    Selector,
+    SelectorIndex,
+)
 
 BY_IDENTITY = (Form.LABELS, Form.NAME, Form.NAME_OR_SERVICE)
 
@@ -29,6 +36,19 @@ def _meanings(selector: Selector, services: Mapping[str, Served]) -> list[Select
     return [Selector(Form.NAME, selector.value), *([service.backends] if service else [])]
 
 
+def shadowed(
+    selectors: Iterable[Selector], endpoints: Iterable[Endpoint], services: Container[str]
+) -> list[str]:
+    """Return a note if the keyword ``internet`` is used where an endpoint or a service has that name."""
+    if all(each.form is not Form.INTERNET for each in selectors):
+        return []
+    if INTERNET_WORD in services:
+        return [f"{INTERNET_WORD} means all public addresses; for the service, write {SERVICE_INTERNET}"]
+    if any(INTERNET_WORD in endpoint_peer(each).names for each in endpoints):
+        return [f"{INTERNET_WORD} means all public addresses; for the endpoint, write name:internet"]
+    return []
+
+
 def has_containers(endpoints: Iterable[Endpoint]) -> bool:
     """Return whether there is an endpoint that a selector could match. The hosts' own do not count."""
     return any(endpoint_peer(each).role is Role.ENDPOINT for each in endpoints)
@@ -46,5 +66,8 @@ def advice(selector: Selector) -> str:
     if selector.value in ("all", "any"):
         return "; to select everything, write *"
     if "." in selector.value:
-        return "; an endpoint's name is written without its network or domain"
+        return (
+            f"; for a DNS name, write {DOMAIN_PREFIX}{selector.value}, and for an endpoint, "
+            "leave out its network and domain"
+        )
     return ""

@@ -13,6 +13,7 @@ from meshd.swim.members import Member, State
 
 SUPPORTED: tuple[str, ...] = (
     # One name per line. Keep names short: a gossiped suspicion carries the whole list in one datagram.
+    "domains",  # enforces policy rules for domains, the internet and SCTP ports
     "grants",  # does not rely on other hosts confirming grants (state/addresses/confirm.py)
     "health",  # runs health checks, and drains endpoints on another host's request
     "policy",  # enforces network policy, and withdraws policy records that an expelled host wrote

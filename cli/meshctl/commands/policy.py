@@ -24,6 +24,8 @@ def _end(entry: Record, key: str, direction: str) -> object:
     An isolation has only one selector. It is shown under FROM if it isolates egress, and under TO for
     ingress.
     """
+    if entry[key] == "internet" and entry.get("except"):
+        return f"internet except {','.join(entry['except'])}"
     return entry["select"] if entry["direction"] == direction else entry[key]
 
 
@@ -72,7 +74,7 @@ def policy() -> None:
     that a rule allows, plus replies and DNS.
 
     A selector is an endpoint's name, a service, labels that must all match (app=web,tier=front), a CIDR,
-    host, outside, or '*'.
+    domain:NAME, domain:*.NAME, host, outside, internet, or '*'.
     """
 
 
@@ -102,20 +104,29 @@ def isolate(invocation: Invocation, /, select: str | None, **wanted: Any) -> Non
 @selector_option("--from", type=END, required=True, help="Who may connect.")
 @selector_option("--to", type=END, required=True, help="To whom.")
 @click.option(
+    "--except",
+    "exceptions",
+    type=WORD,
+    metavar="CIDR",
+    multiple=True,
+    help="Leave this address or range out of the selector internet. Repeatable.",
+)
+@click.option(
     "--port",
     "ports",
     type=WORD,
     metavar="PORT",
     multiple=True,
-    help="Allow only this port: 5432, 53/udp, 8000-8100, or icmp for ping. Repeatable.  [default: all]",
+    help="Allow only this port: 5432, 53/udp, 3868/sctp, 8000-8100, or icmp for ping. Repeatable.  "
+    "[default: all]",
 )
 @click.pass_obj
-def allow(invocation: Invocation, /, **rule: Any) -> None:
+def allow(invocation: Invocation, /, exceptions: tuple[str, ...], **rule: Any) -> None:
     """Allow connections from one selector to another on NETWORK.
 
     One rule is enough even if both the source (egress) and the destination (ingress) are isolated.
     """
-    _add(invocation, "rules", rule)
+    _add(invocation, "rules", {**rule, "except": exceptions} if exceptions else rule)
 
 
 def _add(invocation: Invocation, kind: str, entry: Record) -> None:
@@ -162,7 +173,7 @@ def rm(ctx: click.Context, ids: tuple[str, ...]) -> None:
     metavar="PORT",
     multiple=True,
     callback=once("run the command once for each port"),
-    help="The port: 5432, 53/udp, 8000-8100, or icmp for ping.  [default: all]",
+    help="The port: 5432, 53/udp, 3868/sctp, 8000-8100, or icmp for ping.  [default: all]",
 )
 @click.option("--network", type=NETWORK, help="The network, if FROM and TO share several.")
 @click.option("--future", is_flag=True, help="Let a selector stand for an endpoint that is not running.")

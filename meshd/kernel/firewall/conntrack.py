@@ -128,6 +128,11 @@ class Conntrack:
                 count += tcp.get(CTA_PROTOINFO_TCP_STATE) in TCP_OPEN
         return count
 
+    def opened_by(self, sources: Set[bytes]) -> set[tuple[bytes, bytes]]:
+        """Return the source and destination of each connection from these addresses. Raises KernelError."""
+        pairs = (entry.tracked[1:3] for entry in self._dump(request(IPCTNL_MSG_CT_GET, 0), _few(sources)))
+        return {(src, dst) for src, dst in pairs if src in sources}
+
     def _socket(self) -> netlink.Netlink:
         if self._netlink is None:
             with failures.converted("conntrack"):

@@ -1,16 +1,19 @@
 """Runs a file's tests on the future policy, and warns about selectors that match nothing. No I/O."""
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence, Set
 from typing import NamedTuple
+
+import msgspec
 
 from meshd.errors import Conflict
 from meshd.model import text_first
+from meshd.policy import spelling
 from meshd.policy.apply.document import Document, Expectation
 from meshd.policy.apply.plan import Target
 from meshd.policy.apply.tables import UNCHANGED, Source
 from meshd.policy.examine import Scene, explain, imagined_note
 from meshd.policy.selectors import Selector
-from meshd.policy.unmatched import advice, has_containers, no_match, unmatched
+from meshd.policy.unmatched import advice, has_containers, no_match, shadowed, unmatched
 
 SHOWN = 20  # the most failed tests, and the most warnings for each network, that are listed
 NAMED = 5  # the most selectors that one warning names
@@ -23,7 +26,9 @@ class Checked(NamedTuple):
     warnings: list[str]
 
 
-def check(document: Document, targets: Mapping[str, Target], resolvers: Sequence[bytes]) -> Checked:
+def check(
+    document: Document, targets: Mapping[str, Target], resolvers: Sequence[bytes], hosts: Set[bytes]
+) -> Checked:
     """Run the file's tests, and look for selectors that match nothing. Raises Conflict if a test fails.
 
     A test fails if one of its selectors matches no endpoint. But a new network has no endpoints at all, and
@@ -46,10 +51,13 @@ def check(document: Document, targets: Mapping[str, Target], resolvers: Sequence
         elif unused:
             listed = text_first([*map(str, unused)], NAMED)
             warnings.append(f"network {name} has no endpoints yet, so nothing matches {listed}")
+        for rule in (msgspec.structs.replace(each, network=present.id) for each in section.rules):
+            warnings += spelling.kept_meaning(rule, spelling.existing(rule, policy.rules, services))
+        warnings += shadowed(section.selectors, present.endpoints, services)
         if not section.tests:
             continue
         published = {service: settings.published for service, settings in services.items()}
-        scene = Scene(present.network, policy.policy(), present.endpoints, resolvers, published)
+        scene = Scene(present.network, policy.policy(), present.endpoints, resolvers, published, hosts)
         unproven = 0
         for test in section.tests:
             absent = [] if test.future else [end for end in test.ends() if end in missing]

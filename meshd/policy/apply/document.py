@@ -10,8 +10,19 @@ from meshd.model import Rule
 from meshd.policy.apply import tables
 from meshd.policy.apply.lines import Place
 from meshd.policy.apply.tables import Source, Table
-from meshd.policy.requests import RULES_MAX, check_counts, rule_of
-from meshd.policy.selectors import ALL_PORTS, Form, Ports, Selector, parse_port, parse_ports, parse_selector
+from meshd.policy.requests import RULES_MAX, check_caller, check_counts, rule_of
+from meshd.policy.selectors import (
+    ALL_PORTS,
+    INTERNET,
+    Form,
+    Ports,
+    Selector,
+    excepting,
+    parse_end,
+    parse_port,
+    parse_ports,
+    parse_selector,
+)
 from meshd.services import spec
 from meshd.state.networks.request import NetworkRequest
 
@@ -152,17 +163,20 @@ def _isolate(table: Table) -> Isolate:
 
 def _rules(table: Table, selectors: dict[Selector, Place]) -> list[Rule]:
     """Return a rule for each pair of ``from`` and ``to``, and add their places to ``selectors``."""
-    table.only("from", "to", "ports", required=("from", "to"))
+    table.only("from", "to", "except", "ports", required=("from", "to"))
     (sources, destinations), ports = _ends(table), table.texts("ports")
     if "ports" in table.values and not ports:
         raise table.error("the list is empty", "list ports, or delete the key to allow all traffic", "ports")
     with table.source.at(*table.place, "ports"):
         parse_ports(ports)
+    exceptions = table.texts("except")
+    with table.source.at(*table.place, "except"):
+        excepting(INTERNET, exceptions)
     for key, ends in (("from", sources), ("to", destinations)):
         for each in ends.values():
             selectors.setdefault(each, (*table.place, key))
     with table.source.at(*table.place):
-        return [rule_of(b"", source, to, ports) for source in sources for to in destinations]
+        return [rule_of(b"", source, to, ports, exceptions) for source in sources for to in destinations]
 
 
 def _test(table: Table) -> Expectation:
@@ -183,7 +197,9 @@ def _ends(table: Table) -> tuple[dict[str, Selector], dict[str, Selector]]:
         is_list = isinstance(table.values[key], list)
         for index, text in enumerate(table.texts(key)):
             with table.source.at(*table.place, key, *([index] if is_list else [])):
-                ends[text] = parse_selector(text)
+                ends[text] = parse_end(text)
+                if key == "from":
+                    check_caller(ends[text])
         if not ends:
             raise table.error("the list is empty", 'list selectors, or write "*" for everything', key)
     if (pairs := len(found[0]) * len(found[1])) > RULES_MAX:

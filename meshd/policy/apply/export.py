@@ -4,7 +4,7 @@ from collections.abc import Iterable, Iterator, Mapping
 
 from meshd.config import APPLY_FILE_MAX_BYTES
 from meshd.model import Isolation, Network, text_ip
-from meshd.policy import requests
+from meshd.policy import requests, spelling
 from meshd.policy.apply.document import FORMAT, SWITCHES
 from meshd.policy.apply.lines import key, quoted
 from meshd.policy.apply.order import State
@@ -48,8 +48,10 @@ def _section(present: Present) -> Iterator[str]:
         yield from _assignments(_settings(network))
     isolations = sorted(policy.isolations.values(), key=lambda each: (each.selector, each.egress, each.audit))
     yield from _array("isolate", [_isolation(each, policy) for each in isolations])
-    rules = sorted((rule.source, rule.destination, rule.ports) for rule in policy.rules.values())
-    yield from _array("allow", [dict(zip(("from", "to", "ports"), rule, strict=True)) for rule in rules])
+    rules = sorted((*spelling.of_rule(rule, services), rule.ports) for rule in policy.rules.values())
+    yield from _array(
+        "allow", [dict(zip(("from", "to", "except", "ports"), each, strict=True)) for each in rules]
+    )
     for name, service in sorted(services.items()):
         if name in present.following:  # applying a copy of its settings would undo later edits to the label
             yield from ("", f"# Service {name} is declared by its containers' label {LABEL}.")

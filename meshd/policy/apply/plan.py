@@ -10,7 +10,7 @@ from meshd.errors import BadRequest, Conflict
 from meshd.model import Endpoint, Isolation, Network, NetworkId, Rule, Subnet, text_first, text_ip
 from meshd.networks.update import NetworkUpdate
 from meshd.plan import recovered
-from meshd.policy import records, requests
+from meshd.policy import records, requests, spelling
 from meshd.policy.apply.document import Document, Section
 from meshd.policy.apply.order import State, missing
 from meshd.policy.apply.tables import Source
@@ -160,7 +160,8 @@ def target_of(source: Source, section: Section, present: Present, *, new: bool, 
         for id_, each in kept.isolations.items()
         if records.id_of(requests.other_mode(each)) not in isolations
     }
-    rules = [msgspec.structs.replace(rule, network=present.id) for rule in section.rules]
+    asked = (msgspec.structs.replace(rule, network=present.id) for rule in section.rules)
+    rules = [spelling.existing(rule, present.policy.rules, services) for rule in asked]
     policy = State(isolations, {**kept.rules, **{records.id_of(rule): rule for rule in rules}}, meanings)
     with source.at(*section.place, "allow"):
         if rules:

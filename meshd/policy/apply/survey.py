@@ -10,7 +10,7 @@ from meshd.dns.records import StaticNames
 from meshd.errors import Conflict
 from meshd.model import Item, Network, NetworkId, Version
 from meshd.networks import adopted, networks, removal, update
-from meshd.policy import enforceable, scenes
+from meshd.policy import enforceable, newrules, scenes
 from meshd.policy.apply import checks, plan
 from meshd.policy.apply.document import Document, Section
 from meshd.policy.apply.order import State, missing
@@ -22,6 +22,7 @@ from meshd.services import labelspec, manage, spec
 from meshd.services.declarations import Declarations
 from meshd.services.table import ServiceTable
 from meshd.state import capabilities
+from meshd.state.internet import host_addresses
 from meshd.state.networks.added_subnets import plan_opening
 from meshd.state.networks.claims import Claims
 from meshd.state.networks.request import BUILTIN_NAMES, KIND_OF_DRIVER, check_addable
@@ -87,7 +88,8 @@ async def make_plan(cluster: Cluster, document: Document, *, prune: bool) -> Pla
         with source.at(*section.place, "subnets"):
             _claim_added(cluster, targets[name], claims)
     plan.check_published(document, targets.values())
-    checked = await trio.to_thread.run_sync(checks.check, document, targets, scenes.resolvers(cluster))
+    hosts = host_addresses(cluster.hosts.values())
+    checked = await trio.to_thread.run_sync(checks.check, document, targets, scenes.resolvers(cluster), hosts)
     await _check_hosts(cluster, document, targets)
     return Plan(
         [*targets.values()], *plan.dns_changes(document.dns, cluster.part(StaticNames), prune=prune), checked
@@ -160,6 +162,9 @@ async def _check_hosts(cluster: Cluster, document: Document, targets: dict[str, 
         if missing(target.policy.isolations, target.present.policy.isolations):
             with document.source.at(*section.place, "isolate"):
                 await enforceable.check_isolation(cluster, id_, network)
+        with document.source.at(*section.place, "allow"):
+            added = target.policy.rules.keys() - target.present.policy.rules.keys()
+            newrules.check(cluster, network, (target.policy.rules[each] for each in added))
         for service, settings in section.services.items():
             with document.source.at(*section.place, "service", service):
                 if service not in target.present.services and network.driver != "bridge":

@@ -126,6 +126,10 @@ ITEMS: dict[str, Item] = {
         Kind.HOST, END, Version(0, 1_790_000_000_002, END),
         HostFacts("host5", bytes((192, 0, 2, 5)), 4789, 1500, 17, (), False, "eth1", MAC, b"", b"\xa3" * 32, 17947),
     ),
+    "host-addresses": Item(
+        Kind.HOST, b"\xad" * 16, Version(0, 1_790_000_000_002, b"\xad" * 16),
+        HostFacts("host6", bytes((10, 0, 0, 6)), 4789, 1500, addresses=(bytes((192, 0, 2, 6)),)),
+    ),
     "network": Item(Kind.NETWORK, NET, Version(0, 3, A), NETWORK),
     "network-removed": Item(Kind.NETWORK, B, Version(0, 4, A), Removed("green"), dead=True),
     "endpoint": Item(Kind.ENDPOINT, END, Version(1_790_000_000_001, 1, A), ENDPOINT, origin=A, seq=18),

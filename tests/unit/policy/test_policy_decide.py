@@ -182,7 +182,7 @@ def test_invalid_selectors_are_refused(text):
         parse_selector(text)
 
 
-@pytest.mark.parametrize("text", ["", "0", "65536", "9-8", "80/sctp", "80:8000", "http", "٨٠", "8/icmp"])
+@pytest.mark.parametrize("text", ["", "0", "65536", "9-8", "80/dccp", "80:8000", "http", "٨٠", "8/icmp"])
 def test_invalid_ports_are_refused(text):
     with pytest.raises(BadRequest):
         parse_port(text)

@@ -1,0 +1,33 @@
+"""Defines which addresses count as the internet. No I/O."""
+
+import functools
+import ipaddress
+from collections.abc import Iterable
+
+from meshd.model import HostFacts
+
+HOST_ADDRESSES_MAX = 64  # the most addresses that a host lists in its record (HostFacts.addresses)
+
+_NOT_PUBLIC = (
+    "10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "fc00::/7", "fec0::/10",  # private
+    "100.64.0.0/10",  # carrier-grade NAT, and VPNs such as Tailscale
+    "169.254.0.0/16", "fe80::/10",  # link-local, which includes most clouds' metadata services
+    "0.0.0.0/8", "127.0.0.0/8", "::/96", "::ffff:0:0/96",  # unspecified, loopback, IPv4 in IPv6 notation
+    "192.0.0.0/24", "64:ff9b:1::/48",  # reserved for protocols and translators within a site
+    "224.0.0.0/3", "ff00::/8",  # multicast, reserved and broadcast
+)  # fmt: skip
+NOT_PUBLIC = tuple(map(ipaddress.ip_network, _NOT_PUBLIC))
+"""Listed here because ``ipaddress.is_global`` differs between versions of Python, and hosts must agree."""
+
+
+@functools.lru_cache(4096)
+def is_public(ip: bytes) -> bool:
+    """Return whether a packed address can belong to a machine on the internet."""
+    address = ipaddress.ip_address(ip)
+    return not any(address in prefix for prefix in NOT_PUBLIC)
+
+
+def host_addresses(hosts: Iterable[HostFacts]) -> frozenset[bytes]:
+    """Return the hosts' own public addresses, which the policy selector ``internet`` leaves out."""
+    listed = (ip for host in hosts for ip in (host.vtep, *host.addresses))
+    return frozenset(ip for ip in listed if len(ip) in (4, 16) and is_public(ip))
