@@ -3,7 +3,9 @@
 from collections.abc import Mapping
 from typing import NamedTuple
 
-from meshd.docker.engine import COMPOSE_LABELS, COMPOSE_ONE_OFF, COMPOSE_SERVICE, LABEL_PREFIX
+import msgspec
+
+from meshd.docker.engine import COMPOSE_LABELS, COMPOSE_ONE_OFF, COMPOSE_SERVICE, LABEL_PREFIX, ContainerFacts
 from meshd.errors import BadRequest
 from meshd.model import EndpointId, Network
 from meshd.services import labelspec
@@ -47,6 +49,20 @@ def interpret(given: Mapping[str, str], networks: Mapping[EndpointId, Network]) 
             problems.append(f"label {labelspec.LABEL}: {error.what} ({error.hint})")
             invalid = True
     return LabelEffects(valid, services, problems, invalid)
+
+
+def without_service(facts: ContainerFacts, network: Network) -> ContainerFacts:
+    """Reduce the service that a container declares on ``network`` to an alias.
+
+    Where a service's ports are published depends on all of the container's networks, which are not known
+    while it is starting.
+    """
+    given = facts.labels or {}
+    declared = [each.name for each in interpret(given, {b"": network}).services.values()]
+    others = {key: value for key, value in given.items() if key != labelspec.LABEL}
+    return msgspec.structs.replace(
+        facts, labels=others, aliases=tuple(dict.fromkeys((*declared, *facts.aliases)))
+    )
 
 
 def _place(declaration: Declaration, networks: Mapping[EndpointId, Network]) -> dict[EndpointId, Declaration]:

@@ -5,7 +5,7 @@ Docker 29 passes the container's name to the IPAM driver (ipam.py), but neither 
 Access to Docker's socket is equivalent to root, so the network-facing daemon does not have it. A separate
 program reads the names (namesender.py). When the first Docker endpoint appears, the daemon connects to that
 program's socket, and systemd starts it. If the setting [docker] names is on, the daemon reads the names
-itself. A driver call never waits for the names, because Docker is blocked until the driver answers.
+itself. A driver call waits for the names only on a network with a policy, and only briefly (joining.py).
 
 The same program sets up the containers' DNS proxies (dnsproxies.py), whatever that setting says.
 """
@@ -23,7 +23,7 @@ import trio
 from meshd import shell
 from meshd.alarms import Alarm, AlarmKind
 from meshd.config import API_READ_BYTES
-from meshd.docker import engine, helperlink
+from meshd.docker import containerlabels, engine, helperlink
 from meshd.docker.binding import OWNER
 from meshd.docker.describe import Describer, may_be_dockers
 from meshd.docker.dnsproxies import DnsProxies
@@ -31,6 +31,11 @@ from meshd.docker.engine import ContainerFacts
 from meshd.docker.helperlink import HelperLink
 from meshd.docker.labelstore import LabelStore
 from meshd.docker.requesters import Requesters
+from meshd.endpoints.propagation import Propagation
+from meshd.errors import MeshdError
+from meshd.model import EndpointId
+from meshd.networks import networks
+from meshd.policy.records import Policies
 from meshd.runtime import wakeups
 from meshd.runtime.cluster import Cluster
 
@@ -153,6 +158,30 @@ class ContainerNames:
                         nursery.cancel_scope.cancel()
         finally:
             self.proxies.give_up()
+
+    async def describe_early(self, id_: EndpointId, network: str, endpoint: str) -> None:
+        """Give a starting container's endpoint its names and labels, if the network's policy needs them.
+
+        Until it has those, every isolation selects it. ``network`` and ``endpoint`` are Docker's ids.
+        """
+        cluster = self._cluster
+
+        def is_pending() -> bool:
+            found = cluster.endpoints.get(id_)
+            return bool(
+                found and found.labels_pending and cluster.part(Policies).of(found.network).isolations
+            )
+
+        if not is_pending() or (facts := await self.requesters.joining(network, endpoint)) is None:
+            return
+        facts = await self._labels.complete(facts)
+        if facts.labels is None or not is_pending():
+            return
+        on = networks.facts(networks.by_id(cluster, cluster.endpoints[id_].network))
+        if await self.describer.apply([containerlabels.without_service(facts, on)]):
+            await cluster.reconciler.settled()
+            with contextlib.suppress(MeshdError):
+                await cluster.part(Propagation).wait(id_)
 
     async def _describe(self, container: list[ContainerFacts]) -> None:
         """Copy a container's names, labels and health to its endpoints."""

@@ -11,6 +11,7 @@
     installation    describe dockerd's data directory (starts.py)
     survey JSON     list the containers that are starting
     locked IDS      list those of the containers that dockerd has locked
+    joining JSON    describe the starting container that has an endpoint (joining.py)
     ping            list the keys whose namespace Docker has dropped
 
 Docker 28 creates a container's namespace before it calls Join. Earlier versions create it afterwards, and
@@ -27,7 +28,7 @@ from collections.abc import Sequence
 import msgspec
 import trio
 
-from meshd.docker import engine, helperlink, sandboxes, starts
+from meshd.docker import engine, helperlink, joining, sandboxes, starts
 from meshd.docker.helperlink import Described, EngineState, HelperError, Reply, Request
 from meshd.docker.intercept import Interception, identity
 
@@ -95,6 +96,8 @@ class DnsHelper:
             return await self._resolvers(key)
         if verb in ("installation", "survey", "locked"):
             return await starts.answer(self._engine, verb, request.subject, is_up=self._reached)
+        if verb == "joining":
+            return await joining.answer(self._engine, request.subject, is_up=self._reached)
         if verb == "release":
             self._release(key)
         elif verb in ("intercept", "await"):

@@ -19,6 +19,7 @@ from meshd.addresses.per_family import who_has
 from meshd.dns.server import Resolver
 from meshd.docker import binding as docker
 from meshd.docker import protocol as cnm
+from meshd.docker.containernames import ContainerNames
 from meshd.docker.dnsproxies import SANDBOX_PREFIX, DnsProxies
 from meshd.docker.requesters import Requesters
 from meshd.endpoints import amend, reserved
@@ -253,6 +254,7 @@ async def join(cluster: Cluster, ask: cnm.Join) -> cnm.Joined:
     cluster.locks.joined.add(id_)
     await amend.place(cluster, id_, SANDBOX_PREFIX + ask.SandboxKey)
     await cluster.part(DnsProxies).prepare(ask.SandboxKey)
+    await cluster.part(ContainerNames).describe_early(id_, ask.NetworkID, ask.EndpointID)
     live_endpoint(cluster, ask.NetworkID, ask.EndpointID)  # it may have been detached meanwhile
     endpoint = cluster.endpoints[id_]
     network = networks.facts(networks.by_id(cluster, endpoint.network))

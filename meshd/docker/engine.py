@@ -258,16 +258,14 @@ async def _inspect(path: str, container: str) -> _Running:
     status = found.State.Health.Status if found.State.Health else ""
     checked = status if status in HEALTH else ""
     labelled = container if _is_labelled(found.Config.Labels) else ""
-    labels = (
-        _own_labels(found.Config.Labels or {}, await _image_labels(path, found.Image)) if labelled else {}
-    )
+    labels = await labels_of(path, found)
     paused = found.Name.removeprefix("/") if found.State.Paused else ""
     unhealthy = found.Name.removeprefix("/") if checked == Health.UNHEALTHY else ""
     health = Health.PAUSED if paused else checked
     sandbox = (container, found.NetworkSettings.SandboxKey) if found.NetworkSettings.SandboxKey else None
     endpoints = [
         ContainerFacts(
-            each.EndpointID, *_names(found, each), sandbox, labels, health, each.MacAddress, paused,
+            each.EndpointID, *names_of(found, each), sandbox, labels, health, each.MacAddress, paused,
             unhealthy, labelled,
         )
         for each in (found.NetworkSettings.Networks or {}).values()
@@ -276,6 +274,12 @@ async def _inspect(path: str, container: str) -> _Running:
     if labelled and not endpoints:
         endpoints = [ContainerFacts("", labels=labels, container=labelled)]
     return _Running(endpoints, _signal_number(found.Config.StopSignal), checked)
+
+
+async def labels_of(path: str, container: Container) -> dict[str, str] | None:
+    """Return a container's own labels for meshd, or None if Docker does not report those of its image."""
+    given = container.Config.Labels or {}
+    return _own_labels(given, await _image_labels(path, container.Image)) if _is_labelled(given) else {}
 
 
 def _is_labelled(labels: dict[str, str] | None) -> bool:
@@ -319,7 +323,7 @@ def _signal_number(text: str) -> int:
     return signal.Signals.__members__.get(f"SIG{name}", signal.SIGTERM)
 
 
-def _names(container: Container, plugged: Plugged) -> tuple[str, tuple[str, ...]]:
+def names_of(container: Container, plugged: Plugged) -> tuple[str, tuple[str, ...]]:
     """Return an endpoint's name ("" if --driver-opt named it) and aliases. Invalid names are skipped."""
     name, options = container.Name.removeprefix("/"), plugged.DriverOpts or {}
     told = [*options.get("alias", "").split(","), *(plugged.Aliases or []), *(plugged.DNSNames or [])]

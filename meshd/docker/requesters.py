@@ -20,7 +20,7 @@ import trio
 
 from meshd.addresses.former import FormerAddresses
 from meshd.addresses.per_family import who_has
-from meshd.docker import binding, engine, starts
+from meshd.docker import binding, engine, joining, starts
 from meshd.docker.dnsproxies import JOIN_S, DnsProxies
 from meshd.docker.engine import ContainerFacts
 from meshd.docker.helperlink import HelperError, Verb
@@ -159,6 +159,14 @@ class Requesters:
             return None
         return [probed[id_] for id_ in found]
 
+    async def joining(self, network: str, endpoint: str) -> ContainerFacts | None:
+        """Describe the starting container that has an endpoint, given Docker's ids. None if unknown."""
+        question = joining.Question(
+            self._installation.DockerRootDir if self._installation else "", network, endpoint
+        )
+        words = await self._ask("joining", msgspec.json.encode(question).decode())
+        return msgspec.json.decode(words[0], type=ContainerFacts) if words else None
+
     async def _ask(self, verb: Verb, subject: str = "") -> list[str] | None:
         """Ask the helper unit, or Docker itself if the daemon may. Return None if there is no answer."""
         proxies, settings = self._proxies, self._cluster.settings.docker
@@ -168,6 +176,8 @@ class Requesters:
             with trio.fail_after(engine.ANSWER_S):
                 if proxies.link is not None:
                     return await proxies.link.ask(verb, subject)
+                if settings.names and verb == "joining":
+                    return await joining.answer(settings.socket, subject, is_up=False)
                 if settings.names:
                     return await starts.answer(settings.socket, verb, subject, is_up=True)
         except (*engine.UNANSWERED, trio.TooSlowError, HelperError) as error:

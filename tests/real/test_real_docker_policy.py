@@ -1,6 +1,7 @@
-"""Network policy with real Docker, whose labels arrive only after a container has started."""
+"""Network policy with real Docker, which does not tell a network driver the labels of a container."""
 
 import pytest
+from realtools import NAME
 
 from meshctl.lab.host import SETTLE_S, wait_for
 
@@ -29,3 +30,39 @@ def test_a_container_is_closed_until_its_labels_have_arrived(engines):
         wait_for("the labels open the container that is not isolated", SETTLE_S, reachable)
         assert reachable() == ["cache"]
     engine.well("rm", "-f", "db", "cache")
+
+
+@pytest.mark.parametrize("options", [(), ("--encrypted",)], ids=["plain", "encrypted"])
+def test_a_containers_first_packet_is_judged_by_its_labels_and_names(engines, options):
+    (engine, other), network = engines[:2], f"first{len(options)}"
+    host = engine.host
+    host.json("network", "create", network, *options)
+    other.host.wait_network(network)
+    for each in (engine, other):
+        each.join(network)
+    host.json("policy", "isolate", network, "--select", "app=db")
+    for selector in ("app=untrusted", "sandbox"):
+        host.json("policy", "isolate", network, "--select", selector, "--egress")
+    for selector in ("app=web", "front", "app=untrusted"):
+        host.json("policy", "allow", network, "--from", selector, "--to", "app=db")
+
+    def first_ping_arrives(target, *flags):
+        ping = ("ping", "-c", "1", "-W", "1", other.ip(target, network))
+        done = engine.docker("run", "--rm", "--network", network, *flags, NAME, *ping)
+        assert "1 packets transmitted" in done.stdout, done.stderr
+        return not done.returncode
+
+    with engine.names_are_read(), other.names_are_read():
+        for name in ("db", "cache"):
+            other.run(name, network, "--label", f"meshd.label.app={name}")
+        for _ in range(3):
+            assert first_ping_arrives("cache")
+        assert first_ping_arrives("db", "--label", "meshd.label.app=web")
+        assert first_ping_arrives("db", "--label", "meshd.label.app=untrusted")
+        assert first_ping_arrives("db", "--name", "front")
+        assert first_ping_arrives("db", "--network-alias", "front")
+        assert first_ping_arrives("db", "--label", "meshd.service=front 80")
+        assert not first_ping_arrives("db")
+        assert not first_ping_arrives("cache", "--label", "meshd.label.app=untrusted")
+        assert not first_ping_arrives("cache", "--network-alias", "sandbox")
+        other.well("rm", "-f", "db", "cache")
