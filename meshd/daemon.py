@@ -40,7 +40,7 @@ from meshd.http.activation import PassedSockets
 from meshd.kernel.namespace import Namespace
 from meshd.model import HostFacts
 from meshd.networks.ensure import ensure_bridge
-from meshd.policy import ledger
+from meshd.policy import handover, ledger
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.hooks import Job
 from meshd.runtime.notify import notify, notify_surely
@@ -183,6 +183,7 @@ async def _serve(cluster: Cluster, facts: HostFacts, passed: PassedSockets, watc
                 await undo()
             await cluster.reconciler.remove_rulesets()
         else:
+            await handover.at_stop(cluster)
             await cluster.reconciler.release_forwarding()
         nursery.cancel_scope.cancel()
 

@@ -13,6 +13,7 @@ from meshd.monitor.feature import FEATURE as MONITOR
 from meshd.networks.feature import FEATURE as NETWORKS
 from meshd.policy.enforce import FEATURE as POLICY_ENFORCEMENT
 from meshd.policy.feature import FEATURE as POLICY
+from meshd.policy.handover import FEATURE as POLICY_HANDOVER
 from meshd.policy.ledger import FEATURE as POLICY_LEDGER
 from meshd.policy.outside_feature import FEATURE as POLICY_OUTSIDE
 from meshd.runtime import eventlog
@@ -35,6 +36,7 @@ FEATURES = (
     POLICY_ENFORCEMENT,
     POLICY_LEDGER,
     POLICY_OUTSIDE,
+    POLICY_HANDOVER,
     DIAGNOSE,
     DOCKER,
 )

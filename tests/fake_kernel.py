@@ -85,6 +85,8 @@ class FakeTransit:
 
 
 class FakeBarrier:
+    in_use = False
+
     def __init__(self):
         self.inherited, self.refused = set(), {}
 

@@ -16,7 +16,7 @@ import msgspec
 import structlog
 import trio
 
-from meshd.cni import adopted, ports, records, routes
+from meshd.cni import adopted, chain, ports, records, routes
 from meshd.cni import config as parse
 from meshd.cni.config import NETAVARK, AddRequest, CniRefusal, Code, Config
 from meshd.cni.keptlabels import KeptLabels
@@ -264,6 +264,8 @@ async def _add(cluster: Cluster, call: CniCall, config: Config) -> bytes:
     try:
         former_ways = EndpointView(cluster).attached(found).plumb.ways if siblings else []
         await ports.take_over(cluster, found.id, siblings, requested)
+        if asked.netavark is None:
+            await chain.make_room(cluster, config.name, found.attachment.host_if)
         steps, given = _plumbing(cluster, call, found, seen, asked, former_ways)
         return records.done(result(config, given), steps, created=found.created, warnings=warnings)
     except BaseException:

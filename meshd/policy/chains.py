@@ -116,15 +116,16 @@ _HOOKS = Template("""
 	chain m_sent {
 		type filter hook prerouting priority filter - 20; policy accept;
 		iifname "$vxlans*" accept
-		iifname @m_watched meta mark set meta mark | $judged_out goto m_sending
+		iifname @m_watched goto m_sending
 		iifname "$veths*" goto m_open_out
 		ether saddr @m_macs drop
 	}
 
 	chain m_sending {
+		iifname @m_enforced_out meta mark set meta mark | $judged_out
 		jump m_out
 		meta priority $refused goto m_to_host
-		meta priority set $accepted_out
+		meta priority set 0:0 meta mark & $judged_out != 0 meta priority set $accepted_out
 	}
 
 	chain m_bridged {

@@ -4,7 +4,7 @@ from functools import partial
 
 from meshd.feature import Feature
 from meshd.model import Isolation, Kind, Rule, Service, text_id
-from meshd.policy import denied, enforceable, propagation, records, requests
+from meshd.policy import barrier, denied, enforceable, propagation, records, requests
 from meshd.policy.apply import routes as apply
 from meshd.policy.editor import Editor
 from meshd.policy.enforce import Enforcer
@@ -41,7 +41,10 @@ def _hooks(cluster: Cluster) -> Hooks:
             **dict.fromkeys((Kind.SERVICE, Kind.LOCAL_SERVICE), index_service),
         },
         on_record=dict.fromkeys(records.KINDS, partial(_publish, cluster)),
-        jobs=[Job(partial(enforceable.update_alarms, cluster, policies))],
+        jobs=[
+            Job(partial(enforceable.update_alarms, cluster, policies)),
+            Job(partial(barrier.update_alarm, cluster)),
+        ],
         queries={
             propagation.QUERY: partial(propagation.answer, cluster, programmed),
             enforceable.QUERY: partial(enforceable.answer, cluster),

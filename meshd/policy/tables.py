@@ -21,6 +21,7 @@ from meshd.policy.requests import check_attach
 from meshd.state.endpoints import EndpointIndex
 
 DIRECTIONS = {IN: INGRESS, OUT: EGRESS}
+_ISOLATING = ("watched", "enforced_in", "enforced_out")  # the sets that show that a bridge port was isolated
 
 
 class Port(NamedTuple):
@@ -139,7 +140,7 @@ class PolicyTables(Ruleset):
         isolation leaves a tombstone. So if a bridge port is isolated in the kernel, but its network has
         neither an isolation nor a tombstone, the records were lost.
         """
-        watched = {port_of(element) for element in inherited if element.set == "watched"}
+        watched = {port_of(element) for element in inherited if element.set in _ISOLATING}
         found = {
             port: on for port, on in self._running().items() if port in watched and on not in self.recorded
         }
@@ -296,6 +297,10 @@ class PolicyTables(Ruleset):
         wanted = [self.key("watched", name)] if isolated else []
         wanted += (self.key(f"isolated_{way}", name) for way in isolated)
         wanted += (self.key(f"enforced_{way}", name) for way in enforced)
+        if IN in enforced:
+            wanted.append(self.key("barred_in", name))
+        if OUT in enforced:
+            wanted.append(self.key("barred_out", name, names.bridge(endpoint.network), endpoint.mac))
         if enforced:
             wanted.append(self.key("macs", endpoint.mac))
             wanted += (self.key(f"addresses{version_of(ip)}", ip) for ip in endpoint.ips)

@@ -368,6 +368,15 @@ class Reconciler:
         """Return the tc filters of the policy barrier that the kernel has rejected, and why."""
         return self._refused_filters
 
+    async def spare(self, port: str, spared: bool) -> None:
+        """Take the policy barrier off a bridge port, or put it back. Raises KernelError."""
+
+        def work() -> None:
+            self._barrier.spare(port, self._cache.have.links, spared=spared)
+            self._publish()
+
+        await self.in_kernel_thread(work)
+
     def counts(self) -> dict[str, int]:
         """Count the kernel objects known to be ``missing`` or ``stale`` (unwanted), without a new dump."""
         return self._counts
@@ -678,6 +687,7 @@ class Reconciler:
         self._orphans = dict(self._cache.orphans)
         self._counts = self._cache.counts()
         self._counts["missing"] += self._rulesets.failed() + len(self._passage.blocked)
+        self.has_barrier = self._barrier.in_use
         self._refused_filters = dict(self._barrier.refused)
         self._counts["missing"] += len(self._refused_filters)
         self._withheld = self._cache.withheld or self._rulesets.inherit() or bool(self._barrier.inherited)

@@ -8,6 +8,7 @@ Prints each figure beside its target, and asserts only that the measured setup d
 import argparse
 import contextlib
 import ipaddress
+import itertools
 import select
 import socket
 import statistics
@@ -254,24 +255,25 @@ def removal(folder, options):
 
 
 def repair(folder, _options):
-    """How long an isolated endpoint is open after `nft flush ruleset`, as a stream of forbidden datagrams shows."""
+    """How long an isolated endpoint is cut off after `nft flush ruleset`, as a stream of allowed datagrams shows."""
     with cluster(folder, 1) as lab, contextlib.ExitStack() as stack:
         (host,), web, db, gaps = lab.hosts, lab.container("web"), lab.container("db"), []
         isolate(lab, "app=db")
+        allow(lab, "app=web", "app=db", f"{ALLOWED}/udp")
         attach(host, web, "web")
         address = attach(host, db, "db")[1]
-        caller, server = udp_socket(stack, web), udp_socket(stack, db, FORBIDDEN)
+        caller, server = udp_socket(stack, web), udp_socket(stack, db, ALLOWED)
         for _ in range(10):
-            arrivals, end = [], time.perf_counter() + 2
+            arrivals, end = [time.perf_counter()], time.perf_counter() + 2
             with subprocess.Popen(host.argv("nft", "flush", "ruleset")):
                 while time.perf_counter() < end:
-                    caller.sendto(b"?", (address, FORBIDDEN))
+                    caller.sendto(b"?", (address, ALLOWED))
                     time.sleep(0.001)
                     if drain(server):
                         arrivals.append(time.perf_counter())
-            assert arrivals[-1] < end - 0.2, "the table was not restored"
-            gaps.append(1000 * (arrivals[-1] - arrivals[0]))
-        show("open after nft flush ruleset", gaps, "ms")
+            assert arrivals[-1] > end - 0.2, "the table was not restored"
+            gaps.append(1000 * max(later - earlier for earlier, later in itertools.pairwise(arrivals)))
+        show("cut off after nft flush ruleset", gaps, "ms")
 
 
 def start(folder, options):

@@ -156,6 +156,8 @@ class NoTunnels:
 
 
 class FakeReconciler:
+    has_barrier = False
+
     def __init__(self, cluster):
         self.cluster = cluster
         self.told = []
@@ -165,6 +167,9 @@ class FakeReconciler:
         self.being_made = set()
         self.lost = {}
         self.trouble, self.tunnels = None, NoTunnels()
+
+    def refused_filters(self):
+        return {}
 
     def changed(self, network_id=None, endpoint_id=None):
         self.told.append((network_id, endpoint_id))

@@ -26,10 +26,16 @@ class Barrier:
         self._coming: set[Barred] = set()  # the endpoints whose rules are not in the kernel yet
         self._have: dict[Slot, bytes] = {}
         self._was_read = False
+        self._spared: set[str] = set()
         self.inherited: set[Barred] = set()
         """The endpoints that the daemon's previous run protected, and that have no record so far."""
         self.refused: dict[Slot, KernelError] = {}
         """The filters that could not be written or deleted."""
+
+    @property
+    def in_use(self) -> bool:
+        """Whether any endpoint is behind the barrier."""
+        return bool(self._barred or self.inherited)
 
     def lift(self, changes: Changes, links: Mapping[str, Link]) -> None:
         """Note changes of the policy's sets, and remove the filters of endpoints whose isolation ends."""
@@ -54,8 +60,19 @@ class Barrier:
         added = has_rules and self._adopt_coming()
         if (devices := {*changed}) and self._have:
             self._have = {slot: each for slot, each in self._have.items() if slot.device not in devices}
-        if added or (devices and (self._barred or self.inherited)):
+        if added or (devices and self.in_use):
             self._converge(links)
+
+    def spare(self, port: str, links: Mapping[str, Link], *, spared: bool) -> None:
+        """Leave a new bridge port without the qdisc, so that another program can add its own, or end that."""
+        if not spared:
+            self._spared.discard(port)
+            self._converge(links)
+            return
+        self._spared.add(port)
+        if any(slot.device == port for slot in self._have):
+            self._have = {slot: each for slot, each in self._have.items() if slot.device != port}
+            tcfilters.delete_qdiscs(self._netlink, self._indices([port]).values())
 
     def repair(self, links: Mapping[str, Link], *, has_rules: bool, deletions: bool) -> list[Named]:
         """Undo other programs' changes, and return the repaired filters. Raises KernelError.
@@ -64,7 +81,7 @@ class Barrier:
         """
         if has_rules:
             self._adopt_coming()
-        if self._was_read and not (self._barred or self.inherited or self._have):
+        if self._was_read and not (self.in_use or self._have):
             return []
         before, self._have = self._have, self._read(links)
         if not self._was_read:
@@ -108,7 +125,11 @@ class Barrier:
 
     def _converge(self, links: Mapping[str, Link]) -> None:
         wanted = barrier.wanted(self._barred | self.inherited, links)
-        puts = {slot: program for slot, program in wanted.items() if self._have.get(slot) != program}
+        puts = {
+            slot: program
+            for slot, program in wanted.items()
+            if self._have.get(slot) != program and slot.device not in self._spared
+        }
         stale = [slot for slot in self._have if slot not in wanted]
         try:
             index = self._indices(slot.device for slot in (*puts, *stale))

@@ -6,7 +6,7 @@ Layout: linux/rtnetlink.h (tcmsg), linux/pkt_cls.h.
 import errno
 import socket
 import struct
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 
 from meshd.errors import KernelError
 from meshd.kernel.netlink import frames
@@ -16,7 +16,8 @@ from meshd.plan.barrier import INSTRUCTION, Hook, Slot
 PREFERENCE = 53
 """The tc preference of meshd's filters. It is low, because an earlier filter could accept a packet first."""
 
-RTM_NEWQDISC, RTM_GETQDISC, RTM_NEWTFILTER, RTM_DELTFILTER, RTM_GETTFILTER = 36, 38, 44, 45, 46
+RTM_NEWQDISC, RTM_DELQDISC, RTM_GETQDISC = 36, 37, 38
+RTM_NEWTFILTER, RTM_DELTFILTER, RTM_GETTFILTER = 44, 45, 46
 TCA_KIND, TCA_OPTIONS = 1, 2
 TCA_BPF_OPS_LEN, TCA_BPF_OPS, TCA_BPF_FLAGS, TCA_BPF_FLAGS_GEN = 4, 5, 8, 9
 ACT_DIRECT, SKIP_HW, ETH_P_ALL = 1, 1, 3
@@ -72,10 +73,18 @@ def delete(link: Netlink, slots: list[Slot], index: Mapping[str, int]) -> dict[S
     return {slot: error for slot, error in answers if error is not None and error.errno not in _GONE}
 
 
+def delete_qdiscs(link: Netlink, indices: Iterable[int]) -> None:
+    """Delete the clsact qdiscs that these devices have, with all filters. Raises KernelError."""
+    link.transact([frames.request(RTM_DELQDISC, frames.ACK, _qdisc(index)) for index in indices])
+
+
 def _clsact(index: int) -> bytes:
     """Pack a request that adds a clsact qdisc. It succeeds if the device already has one."""
-    body = _TCMSG.pack(0, index, CLSACT_HANDLE, TC_H_CLSACT, 0) + frames.string(TCA_KIND, "clsact")
-    return frames.request(RTM_NEWQDISC, frames.ACK | frames.CREATE, body)
+    return frames.request(RTM_NEWQDISC, frames.ACK | frames.CREATE, _qdisc(index))
+
+
+def _qdisc(index: int) -> bytes:
+    return _TCMSG.pack(0, index, CLSACT_HANDLE, TC_H_CLSACT, 0) + frames.string(TCA_KIND, "clsact")
 
 
 def _head(slot: Slot, index: int) -> bytes:

@@ -146,3 +146,21 @@ def test_the_printed_command_finds_the_container_that_opens_too_many_flows(opera
     ends(host, seconds=FULL_SHOWN_S + NOTICED_S)
     assert ask(db.ns, cache.v4, 8000, "udp") == ("cache", db.v4)
     assert is_enforced(web, cache, db)
+
+
+@pytest.mark.remedy("policy-barrier")
+def test_an_ingress_qdisc_that_keeps_out_the_barrier_is_deleted(operator):
+    (host,) = operator.hosts(1)
+    web, cache, db = (
+        operator.attach(host, name, "--label", f"app={name}") for name in ("web", "cache", "db")
+    )
+    run(host, f"tc qdisc add dev {db.port} ingress; {POLICY}")
+    command = printed(host, "refuses the policy's tc filters .* delete it: (.*)")
+    assert is_enforced(web, cache, db)
+    assert "(policy barrier)" in host.run("sh", "-c", "meshctl diff").stdout
+    run(host, command)
+    ends(host)
+    assert is_enforced(web, cache, db)
+    host.stop()
+    run(host, "nft flush ruleset")
+    assert ask(cache.ns, db.v4, 8000, seconds=SILENCE_S) == "TimeoutError"

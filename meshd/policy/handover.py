@@ -1,0 +1,101 @@
+"""Lets isolated endpoints keep their allowed traffic if the next daemon is an earlier version.
+
+Such a version replaces the policy's rules with its own, which do not mark packets, so the barrier
+(plan/barrier.py) would drop everything. A daemon that stops therefore leaves the table ``bridge
+meshd_handover``, which marks the packets that those rules accept. It recognises them because the rules reset
+the packet's priority. So without any policy rules, nothing is marked and the endpoints stay closed.
+"""
+
+from string import Template
+
+from meshd.feature import Feature
+from meshd.plan import barrier, names
+from meshd.plan.elements import SetSpec
+from meshd.plan.rulesets import Ruleset
+from meshd.policy.enforce import Enforcer
+from meshd.runtime.cluster import Cluster
+from meshd.runtime.hooks import Hooks
+
+_UNJUDGED = "0:39"  # the priority with which a packet enters the policy's rules
+_ENTERED = 0x40000000  # this bit of the mark shows that the table already existed when the packet entered
+
+_RESOLVERS = {
+    "resolvers4": SetSpec("bridge", ("ipv4_addr",)),
+    "resolvers6": SetSpec("bridge", ("ipv6_addr",)),
+}
+_PORTS = {"barred_in": "receivers", "barred_out": "senders"}  # the policy's sets, and their counterparts here
+_SETS = dict.fromkeys(_PORTS.values(), SetSpec("bridge", ("ifname",))) | _RESOLVERS
+
+# One chain runs just before the policy's rules, and one just after them.
+_AROUND = Template("""
+	chain m_before_$hook {
+		type filter hook $hook priority $before; policy accept;
+		$port goto m_enter
+	}
+
+	chain m_after_$hook {
+		type filter hook $hook priority $after; policy accept;
+		meta mark & $entered == 0 accept
+		meta mark set meta mark & $cleared
+		meta priority $unjudged meta priority set 0:0 accept
+		meta mark set meta mark | $judged
+	}
+""")
+# Those rules accept health checks and DNS without resetting the priority.
+_ENTER = Template("""
+	chain m_enter {
+		meta mark set meta mark | $entered
+		meta priority $health accept
+		udp dport 53 ip daddr @m_resolvers4 accept
+		udp sport 53 ip saddr @m_resolvers4 accept
+		udp dport 53 ip6 daddr @m_resolvers6 accept
+		udp sport 53 ip6 saddr @m_resolvers6 accept
+		meta priority set $unjudged
+	}
+""")
+
+
+def _chains() -> str:
+    words = {"entered": _ENTERED, "cleared": 0xFFFFFFFF ^ _ENTERED, "unjudged": _UNJUDGED}
+    inbound = "oifname @m_receivers", -180, barrier.JUDGED_IN
+    hooks = {  # the endpoints to match, the priority of the policy's chain, and the bit to set
+        "prerouting": ("iifname @m_senders", -220, barrier.JUDGED_OUT),
+        "forward": inbound,
+        "output": inbound,
+    }
+    return _ENTER.substitute(words, health=names.HEALTH_CHECK) + "".join(
+        _AROUND.substitute(words, hook=hook, port=port, before=at - 1, after=at + 1, judged=judged)
+        for hook, (port, at, judged) in hooks.items()
+    )
+
+
+class Handover(Ruleset):
+    """The nftables table ``bridge meshd_handover``, which exists only while the daemon is stopped."""
+
+    def __init__(self) -> None:
+        super().__init__("handover", _SETS, {"bridge": _chains()}, from_records=False)
+
+
+async def at_stop(cluster: Cluster) -> None:
+    """Write the table if any endpoint is behind the barrier."""
+    handover, wanted = cluster.part(Handover), cluster.part(Enforcer).tables.wanted()
+    ports = [
+        handover.key(_PORTS[each.set], barrier.barred_by(each).port) for each in wanted if each.set in _PORTS
+    ]
+    if ports:
+        handover.put(
+            "all", dict.fromkeys([*ports, *(each for each in wanted if each.set in _RESOLVERS)], b"")
+        )
+        await cluster.reconciler.settled()
+
+
+def _hooks(_cluster: Cluster) -> Hooks:
+    handover = Handover()
+
+    async def delete_table() -> None:  # as a task, this runs once the policy's own rules are in the kernel
+        handover.put("all", {})
+
+    return Hooks(parts=[handover], rulesets=[handover], tasks=[delete_table])
+
+
+FEATURE = Feature(_hooks)
