@@ -1,11 +1,18 @@
 """Network policy with real Docker, which does not tell a network driver the labels of a container."""
 
 import pytest
-from realtools import NAME
+from realdocker import IMAGE
 
 from meshctl.lab.host import SETTLE_S, wait_for
+from tests.lab import wireguard
 
 pytestmark = pytest.mark.long
+
+
+@pytest.fixture(scope="module")
+def tunnels(engines):
+    with wireguard.on_hosts(*(each.host for each in engines)):
+        yield
 
 
 @pytest.mark.conforms("docker", "network policy")
@@ -33,7 +40,7 @@ def test_a_container_is_closed_until_its_labels_have_arrived(engines):
 
 
 @pytest.mark.parametrize("options", [(), ("--encrypted",)], ids=["plain", "encrypted"])
-def test_a_containers_first_packet_is_judged_by_its_labels_and_names(engines, options):
+def test_a_containers_first_packet_is_judged_by_its_labels_and_names(engines, tunnels, options):
     (engine, other), network = engines[:2], f"first{len(options)}"
     host = engine.host
     host.json("network", "create", network, *options)
@@ -48,7 +55,7 @@ def test_a_containers_first_packet_is_judged_by_its_labels_and_names(engines, op
 
     def first_ping_arrives(target, *flags):
         ping = ("ping", "-c", "1", "-W", "1", other.ip(target, network))
-        done = engine.docker("run", "--rm", "--network", network, *flags, NAME, *ping)
+        done = engine.docker("run", "--rm", "--network", network, *flags, IMAGE, *ping)
         assert "1 packets transmitted" in done.stdout, done.stderr
         return not done.returncode
 

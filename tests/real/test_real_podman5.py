@@ -9,6 +9,7 @@ from realtools import NAME as IMAGE
 from runtimehost import runtime_host, wait_for_port
 
 from meshctl.lab.host import wait_for
+from tests.lab import wireguard
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(conda.INSTALL_TIMEOUT_S + 300)]
 
@@ -158,8 +159,14 @@ def test_an_option_that_the_network_does_not_meet_is_refused(on, flag, error):
     assert error in output
 
 
+@pytest.fixture(scope="module")
+def tunnels(lab):
+    with wireguard.on_hosts(*lab.hosts):
+        yield
+
+
 @pytest.mark.parametrize(("network", "options"), [("plain", ""), ("secret", "-o encrypted=true")])
-def test_policy_holds_also_after_a_reconnect_and_a_restart(lab, hosts, on, network, options):
+def test_policy_holds_also_after_a_reconnect_and_a_restart(lab, hosts, tunnels, on, network, options):
     there = hosts[1]
     on(f"podman network create -d meshd {options} {network}")
     lab.hosts[1].wait_network(network)

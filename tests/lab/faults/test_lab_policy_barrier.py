@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from meshctl.lab.host import wait_for
+from tests.lab import wireguard
 from tests.lab.cnitools import REFERENCE, Runtime
 from tests.lab.labtools import released_package
 from tests.support.lab_services import set_br_netfilter
@@ -115,10 +116,19 @@ def has_table(host):
     return "meshd_policy" in host.run("nft", "list", "tables").stdout
 
 
+@pytest.fixture(scope="module")
+def tunnels(lab2):
+    with wireguard.on_hosts(*lab2.hosts):
+        yield
+
+
 @pytest.fixture
-def make_site(lab2, new_network, attach):
+def make_site(lab2, tunnels, new_network, attach):
+    def make(*options):
+        return Site(lab2, new_network("--ipv6", *options), attach, stack)
+
     with ExitStack() as stack:
-        yield lambda *options: Site(lab2, new_network("--ipv6", *options), attach, stack)
+        yield make
     if not lab2.hosts[0].alive:  # the test has failed
         lab2.hosts[0].start()
 
