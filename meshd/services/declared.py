@@ -133,7 +133,8 @@ class Declared:
         return ""
 
     def _place(self, endpoint: Endpoint) -> str:
-        return f"{endpoint.name} on {self._cluster.host_name(endpoint.host)}"
+        unreachable = "" if endpoint.host in self._cluster.alive() else " (unreachable)"
+        return f"{endpoint.name} on {self._cluster.host_name(endpoint.host)}{unreachable}"
 
     def _any_local(self, endpoints: Iterable[Endpoint]) -> bool:
         return any(each.host == self._cluster.me for each in endpoints)

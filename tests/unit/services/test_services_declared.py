@@ -8,6 +8,7 @@ import trio.testing
 from dns.message import make_query
 from msgspec.structs import replace
 
+from meshd.diagnose import backends
 from meshd.dns import message
 from meshd.dns.server import Resolver
 from meshd.docker.describe import Describer
@@ -114,6 +115,13 @@ async def test_only_long_running_containers_that_declare_a_service_are_its_backe
     assert site.backends() == shop
 
 
+async def test_trace_does_not_blame_the_alias_of_a_container_that_declares_nothing(site):
+    await site.down(await site.up(site.one, "80"))
+    await site.up(site.one, "", "blog/web")
+    step = backends.missing(site.one, site.service(), "refused")
+    assert step.detail.endswith("has a label meshd.service that declares web")
+
+
 async def test_all_hosts_report_projects_that_declare_one_service(site):
     shop, blog = await site.up(site.one, "80"), await site.up(site.two, "80", "blog/web")
     assert site.backends() == {shop, blog}
@@ -179,7 +187,7 @@ async def test_neither_side_of_a_partition_changes_the_service(site):
     site.world.cut_off.add(site.two.me)
     await site.recreate(first, "80")
     assert [site.service(host=host).published for host in site.world.hosts] == [OPEN] * 3
-    assert "on host2 has" in site.alarm()
+    assert "on host2 (unreachable) has" in site.alarm()
 
 
 async def test_a_service_that_was_changed_by_hand_follows_again_once_it_equals_the_label(site):

@@ -26,3 +26,10 @@ def test_a_port_scan_and_a_large_policy_stay_drawable():
     (network,) = flows.grouped(ENTRIES[:1] + rules, scan, [])
     assert (len(network["flows"]), network["total"]) == (flows.FLOWS_MAX, 101)
     assert network["flows"][0]["ports"] == "1/tcp 2/tcp 3/tcp 4/tcp +96"
+
+
+def test_compose_labels_are_drawn_as_project_and_service():
+    shop = "com.docker.compose.project=shop"
+    rule = {**ENTRIES[2], "from": shop, "to": f"{shop},com.docker.compose.service=db"}
+    (network,) = flows.grouped([ENTRIES[0], rule], [], [])
+    assert [(each["from"], each["to"]) for each in network["flows"]] == [("shop/*", "shop/db")]
