@@ -161,9 +161,10 @@ def test_a_service_that_a_released_version_created_follows_the_label_after_the_u
 
             first.up("80")
             until("status names the host", lambda: warning(here, "until meshd is upgraded there"))
-            second.up("80")
-            assert service(here)["published"]
             run(there, None)
+            until("the upgraded host tells the label", lambda: warning(here, "disagree on the label"))
+            assert service(here)["published"]
+            second.up("80")
             until("the port is closed", lambda: answers(here) == answers(there) == {"none"})
             until("the blog is no backend", lambda: backends(there) == ["shop"] * 2)
 
