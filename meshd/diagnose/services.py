@@ -16,6 +16,8 @@ from meshd.model import EndpointId, Service, text_id, text_ip
 from meshd.runtime.cluster import Cluster
 from meshd.services import health, spec
 from meshd.services.table import Backend, ServiceId, ServiceTable
+from meshd.state import compose
+from meshd.state.names import names_of
 
 LISTED_MAX = 20  # backends listed by name; the rest are only counted
 TRACED_MAX = 3  # if the service does not answer, examine the paths to at most this many backends
@@ -209,7 +211,11 @@ async def _find(cluster: Cluster, source: str, target: str) -> _Found | None:
     from_id = await trace.source_on(cluster, source, ids) if ids else None
     if from_id is None or (id_ := ids[cluster.endpoints[from_id].network]) not in table:
         return None
-    service = table[id_]
+    service, project = table[id_], compose.origin(cluster.endpoints[from_id].labels).project
+    if not (ip or network) and table.is_foreign(id_, project):
+        own = table.labelled(service.network, f"{compose.PROJECT}={project}")
+        if any(service.name in names_of(each) for each in own):
+            return None  # as in DNS, the short name means the container of the source's own project
     ip = ip or next((a for a in service.ips for b in cluster.endpoints[from_id].ips if len(a) == len(b)), b"")
     ip = ip or service.ips[0]
     return _Found(id_, service, trace.end_of(cluster, from_id, len(ip)), End(service.name, text_ip(ip)))

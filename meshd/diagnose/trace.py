@@ -414,6 +414,9 @@ async def _find(cluster: Cluster, source: str, target: str, *, any_replica: bool
     ip = _ip(target)
     from_id = _source(cluster, source, sources, ip)
     item = networks.by_id(cluster, on[from_id].network)
+    if project := origin(on[from_id].labels).project:  # as in DNS, the source's own project comes first
+        targets = [id_ for id_ in targets if origin(on[id_].labels).project == project] or targets
+        named = [id_ for id_ in named if origin(on[id_].labels).project == project] or named
     if targets:
         beside = [id_ for id_ in targets if on[id_].network == on[from_id].network and id_ != from_id]
         preferred = _local_first(cluster, beside or targets)

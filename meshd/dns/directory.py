@@ -200,6 +200,10 @@ class Directory:
             )
         return self._reachable[source, server]
 
+    def is_in_project(self, client: Client, name: str) -> bool:
+        """Return whether the client can reach a container of this name in its own Compose project."""
+        return bool(self._current().in_project(name, client.networks, client.project))
+
     def is_on_network(self, address: str) -> bool:
         """Return whether an address is on a bridge or overlay network that this host's containers use."""
         ip = Address(address.partition("%")[0], 0).packed

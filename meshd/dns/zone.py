@@ -61,8 +61,8 @@ class ServiceNames(Protocol):
     def ports(self, network: NetworkId, name: str) -> Sequence[tuple[int, int, str]]:
         """Return each port of an existing service, with the backends' port and the protocol."""
 
-    def project(self, network: NetworkId, name: str) -> str:
-        """Return the Compose project whose label created an existing service, or ""."""
+    def is_foreign(self, network: NetworkId, name: str, project: str) -> bool:
+        """Return whether an existing service belongs to other Compose projects than ``project``."""
 
     def name_at(self, network: NetworkId, ip: bytes) -> str:
         """Return the name of the service with this address, or ""."""
@@ -134,35 +134,24 @@ class Zone:
         return found
 
     def _lookup(self, name: str, networks: Collection[NetworkId], client: Client) -> Collection[bytes] | None:
-        """Look up one name: as a service, then as an endpoint, then as all.SERVICE or BACKEND.SERVICE."""
-        services = self.services
-        ips = [ip for network in networks for ip in services.addresses(network, name)] if services else []
-        holders = (
-            self._namesakes(name, networks, client.project) if ips else self._named(name, networks, client)
-        )
-        if ips and not holders:
-            return ips
-        if holders:
+        """Look up one name: as a service, then as an endpoint, then as all.SERVICE or BACKEND.SERVICE.
+
+        The containers of the client's Compose project come before other projects' services and containers.
+        """
+        own = self.in_project(name, networks, client.project)
+        if (services := self.services) and (having := [n for n in networks if services.addresses(n, name)]):
+            usable = [n for n in having if not services.is_foreign(n, name, client.project)]
+            if usable or not own:
+                return [ip for network in usable or having for ip in services.addresses(network, name)]
+        if holders := own or self._named(name, networks, client.namespace):
             living = [endpoint for endpoint in holders if endpoint.host not in self.failed]
             ready = [endpoint for endpoint in living if readiness.overall(endpoint) is readiness.READY]
             return dict.fromkeys(ip for endpoint in ready or living or holders for ip in endpoint.ips) or None
         return self._backend_addresses(name, networks)
 
-    def _namesakes(self, name: str, networks: Collection[NetworkId], project: str) -> list[Endpoint]:
-        """Return a Compose project's own containers with this name, if the service is another project's."""
-        services = self.services
-        if services is None or not project:
-            return []
-        for network in networks:
-            if services.addresses(network, name) and (
-                services.project(network, name) in ("", project)
-                or any(
-                    origin(each.labels).project == project
-                    for each in services.backends(network, name, active=False)
-                )
-            ):
-                return []
-        named = self._named(name, networks, Client(()))
+    def in_project(self, name: str, networks: Collection[NetworkId], project: str) -> list[Endpoint]:
+        """Return the endpoints with this name that belong to a Compose project."""
+        named = self._named(name, networks, "") if project else ()
         return [each for each in named if origin(each.labels).project == project]
 
     def _backend_addresses(self, name: str, networks: Collection[NetworkId]) -> list[bytes] | None:
@@ -201,8 +190,8 @@ class Zone:
                     records += [_SRV.pack(0, 1, port) + target for port in sorted(ports)]
         return [message.pack_record(message.SRV, TTL_S, data) for data in records] if exists else None
 
-    def _named(self, name: str, networks: Collection[NetworkId], client: Client) -> list[Endpoint]:
-        for candidate in pods.candidates(name, client.namespace):
+    def _named(self, name: str, networks: Collection[NetworkId], namespace: str) -> list[Endpoint]:
+        for candidate in pods.candidates(name, namespace):
             if found := [id_ for network in networks for id_ in self.names.named(network, candidate)]:
                 return [self.endpoints[id_] for id_ in found if id_ in self.endpoints]
         return []

@@ -97,7 +97,7 @@ class _Container:
         ]
         return name in sandbox.links or (
             bool(holders)
-            and not shortnames.service_wins(owner.cluster, self.endpoints, client, name, holders)
+            and not shortnames.meshd_answers(owner.cluster, self.endpoints, client, name, holders)
         )
 
     async def _is_sealed(self, sandbox: Sandbox, client: Client) -> bool:

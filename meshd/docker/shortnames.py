@@ -1,12 +1,14 @@
-"""Decides whether a name means a service, or the local containers that Docker's resolver knows by it.
+"""Decides whether meshd answers a name that Docker's resolver knows too.
 
 Compose gives every replica its service's name as an alias. If Docker answered that name, a caller beside a
-replica would bypass the service's port mapping, health checks and other replicas.
+replica would bypass the service's port mapping, health checks and other replicas. And a caller beside another
+project's container would reach that container instead of its own project's.
 """
 
 from collections.abc import Sequence, Set
 from typing import NamedTuple
 
+from meshd.dns.server import Resolver
 from meshd.dns.zone import Client
 from meshd.docker import binding
 from meshd.model import EndpointId
@@ -22,29 +24,22 @@ class Holder(NamedTuple):
     network: str  # Docker's id for the network that it shares with the caller
 
 
-def service_wins(
+def meshd_answers(
     cluster: Cluster, caller: Set[EndpointId], client: Client, name: str, holders: Sequence[Holder]
 ) -> bool:
-    """Return whether the container with the endpoints ``caller`` must get a service's address for ``name``.
-
-    Docker's answer stands in two cases. A container that looks up its own name may want to bind to the
-    address. And a container that is not a backend keeps its name within its Compose project and on Docker's
-    own networks.
-    """
+    """Return whether meshd answers ``name`` for the container with the endpoints ``caller``."""
+    if any(each.endpoints == caller for each in holders):
+        return False  # a program may look up its own name to bind to the address
     table = cluster.part(ServiceTable)
     services = _services(cluster, table, client, name)
-    if not services or any(each.endpoints == caller for each in holders):
-        return False
-    projects = _projects(cluster, caller)
+    others = [each for each in holders if not any(services & table.selecting(id_) for id_ in each.endpoints)]
     owners = [cluster.attachments[id_].owner for id_ in caller if id_ in cluster.attachments]
-    return all(
-        any(services & table.selecting(id_) for id_ in each.endpoints)
-        or (
-            any(binding.owner(each.network) in owner for owner in owners)
-            and projects.isdisjoint(_projects(cluster, each.endpoints))
-        )
-        for each in holders
-    )
+    if not all(any(binding.owner(each.network) in owner for owner in owners) for each in others):
+        return False  # the name belongs to a container on one of Docker's own networks
+    if services and not any(client.project in _projects(cluster, each.endpoints) for each in others):
+        return True
+    has_stranger = any(_projects(cluster, each.endpoints) - {client.project} for each in holders)
+    return has_stranger and cluster.part(Resolver).directory.is_in_project(client, name)
 
 
 def _services(cluster: Cluster, table: ServiceTable, client: Client, name: str) -> set[ServiceId]:

@@ -32,9 +32,9 @@ class DnsNames:
         """Return each port of an existing service, with the backends' port and the protocol."""
         return spec.port_maps(self._table[service_id(network, name)].ports)
 
-    def project(self, network: NetworkId, name: str) -> str:
-        """Return the Compose project whose label created an existing service, or ""."""
-        return self._table[service_id(network, name)].owner.partition("/")[0]
+    def is_foreign(self, network: NetworkId, name: str, project: str) -> bool:
+        """Return whether an existing service belongs to other Compose projects than ``project``."""
+        return self._table.is_foreign(service_id(network, name), project)
 
     def name_at(self, network: NetworkId, ip: bytes) -> str:
         """Return the name of the service with this address, or ""."""

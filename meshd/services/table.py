@@ -11,7 +11,7 @@ from typing import Literal, NamedTuple, TypeVar, cast
 from meshd.model import ID_BYTES, Endpoint, EndpointId, HostId, Network, NetworkId, Service
 from meshd.plan import names
 from meshd.services.labelspec import INVALID
-from meshd.state import labels, readiness
+from meshd.state import compose, labels, readiness
 from meshd.state.endpoints import EndpointIndex
 from meshd.state.names import names_of
 
@@ -111,6 +111,13 @@ class ServiceTable(Mapping[ServiceId, Service]):
     def labelled(self, network: NetworkId, label: str) -> list[Endpoint]:
         """Return the endpoints that have a label ("key=value"), on a network that has services."""
         return [self._endpoints[id_] for id_ in sorted(self._endpoints_by_term[network].get(label, ()))]
+
+    def is_foreign(self, id_: ServiceId, project: str) -> bool:
+        """Return whether a service comes from another Compose project, and has no backend in ``project``."""
+        owner = self._services[id_].owner.partition("/")[0]
+        if not project or owner in ("", project):
+            return False
+        return all(compose.origin(each.labels).project != project for each in self._backends[id_].values())
 
     def backends(self, id_: ServiceId) -> list[Backend]:
         """Return a service's backends with their states, sorted by id.

@@ -62,6 +62,23 @@ SHOP, BLOG = ({"com.docker.compose.project": each} for each in ("shop", "blog"))
 BACKEND = {"app": "api"}
 
 
+async def run(cluster, name, labels, dockers_names):
+    """Attach a container to blue, and tell the proxies what Docker knows about it."""
+    request = AttachRequest("blue", Netns(UNKNOWN_NETNS, BOOT), "eth", name=name, labels=labels)
+    made, proxies = await attach(cluster, request, f"docker/{NET}/{name}"), cluster.part(DnsProxies)
+    proxies._containers[name] = dnsproxies._Container(name, proxies)
+    proxies._containers[name].endpoints = frozenset([made.id])
+    proxies.sandboxes.put(Sandbox(name, name, dockers_names))
+    return made.id
+
+
+async def address_for(cluster, caller, name):
+    await cluster.part(Resolver).directory.load()
+    container = cluster.part(DnsProxies)._containers[caller]
+    reply = await container.reply(dns.message.make_query(name, "A").to_wire(), tcp=False)
+    return reply and ip_address(dns.message.from_wire(reply).answer[0][0].address).packed
+
+
 @pytest.mark.parametrize(
     ("name", "labels", "shared", "caller", "is_service"),
     [
@@ -81,14 +98,16 @@ async def test_a_service_takes_its_name_from_local_containers(name, labels, shar
     await networks.create_network(cluster, NetworkRequest("blue", "overlay", ("10.1.0.0/24",)))
     created = await manage.create(cluster, ServiceRequest("blue", "api", ("80:8000",), ("app=api",)))
     service = cluster.part(ServiceTable)[created.id]
-    proxies = cluster.part(DnsProxies)
-    for key, given, names in (("cron", SHOP, []), ("beside", labels, ["beside", "api", "api.blue"])):
-        request = AttachRequest("blue", Netns(UNKNOWN_NETNS, BOOT), "eth", name=key, labels=given)
-        made = await attach(cluster, request, f"docker/{NET}/{key}")
-        proxies._containers[key] = dnsproxies._Container(key, proxies)
-        proxies._containers[key].endpoints = frozenset([made.id])
-        proxies.sandboxes.put(Sandbox(key, key, {shared: names}))
-    await cluster.part(Resolver).directory.load()
-    reply = await proxies._containers[caller].reply(dns.message.make_query(name, "A").to_wire(), tcp=False)
-    answer = reply and ip_address(dns.message.from_wire(reply).answer[0][0].address).packed
-    assert answer == (service.ips[0] if is_service else DOCKER)
+    await run(cluster, "cron", SHOP, {shared: []})
+    await run(cluster, "beside", labels, {shared: ["beside", "api", "api.blue"]})
+    assert await address_for(cluster, caller, name) == (service.ips[0] if is_service else DOCKER)
+
+
+@pytest.mark.parametrize("has_own", [False, True])
+async def test_another_projects_local_container_does_not_take_the_name_of_a_remote_one(has_own):
+    here, there = World(2).hosts
+    await networks.create_network(here, NetworkRequest("blue", "overlay", ("10.1.0.0/20",)))
+    await run(here, "cron", SHOP, {NET: []})
+    await run(here, "db", BLOG, {NET: ["db"]})
+    own = await run(there, "db", SHOP if has_own else BLOG, {NET: ["db"]})
+    assert await address_for(here, "cron", "db") == (there.endpoints[own].ips[0] if has_own else DOCKER)

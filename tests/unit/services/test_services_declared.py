@@ -1,14 +1,16 @@
 """Services that containers declare in a label: their backends, and how they follow the label."""
 
 import itertools
+from ipaddress import ip_address
 
 import pytest
 import trio
 import trio.testing
-from dns.message import make_query
+from dns.message import from_wire, make_query
 from msgspec.structs import replace
 
 from meshd.diagnose import backends
+from meshd.diagnose import services as diagnosis
 from meshd.dns import message
 from meshd.dns.server import Resolver
 from meshd.docker.describe import Describer
@@ -335,17 +337,37 @@ async def test_export_leaves_a_service_to_its_label_unless_it_was_changed_by_han
     assert "[network.front.service.web]" in export(survey.present(site.three), {})
 
 
-async def test_a_project_keeps_the_short_name_of_its_own_container_beside_another_projects_service(site):
-    await site.up(site.one, "80")
-    blog = await site.up(site.two, "", "blog/web")
-    callers = {of: await site.up(site.three, "", f"{of}/cron") for of in ("shop", "blog", "wiki")}
+async def names_for(site, *projects):
+    """Start a caller for each project, and return a function that resolves and traces a name for one."""
+    callers = {of: await site.up(site.three, "", f"{of}/cron") for of in projects}
     directory = site.three.part(Resolver).directory
     await directory.load()
 
-    def resolved(project, name):
+    async def resolved(project, name):
         client, query = directory.container(frozenset([callers[project]])), make_query(name, "A").to_wire()
-        return directory.reply_to(client, message.read(query), tcp=False).pack(query)[-4:]
+        reply = from_wire(directory.reply_to(client, message.read(query), tcp=False).pack(query))
+        found = {each.address for each in reply.answer[0]}
+        if "." not in name:
+            ends = await diagnosis.ends(site.three, callers[project].hex(), name)
+            assert found == {ends.target.ip, *(each.end.ip for each in ends.replicas)}
+        return sorted(ip_address(each).packed for each in found)
 
-    service, own = site.service().ips[0], site.two.endpoints[blog].ips[0]
-    assert [resolved(project, "web") for project in callers] == [service, own, service]
-    assert (resolved("blog", "web.front"), resolved("blog", "web.front.mesh.internal")) == (own, service)
+    return resolved
+
+
+async def test_a_short_name_leads_to_the_containers_of_the_callers_project(site):
+    ips = [site.one.endpoints[await site.up(site.one, "", f"{of}/web")].ips[0] for of in ("shop", "blog")]
+    resolved = await names_for(site, "shop", "blog", "wiki")
+    assert [await resolved(of, "web") for of in ("shop", "blog", "wiki")] == [ips[:1], ips[1:], ips]
+
+
+async def test_a_project_keeps_the_short_name_of_its_own_container_beside_another_projects_service(site):
+    await site.up(site.one, "80")
+    blog = await site.up(site.two, "", "blog/web")
+    resolved = await names_for(site, "shop", "blog", "wiki")
+    service, own = [site.service().ips[0]], [site.two.endpoints[blog].ips[0]]
+    assert [await resolved(of, "web") for of in ("shop", "blog", "wiki")] == [service, own, service]
+    assert [await resolved("blog", name) for name in ("web.front", "web.front.mesh.internal")] == [
+        own,
+        service,
+    ]
