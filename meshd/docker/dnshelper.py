@@ -11,6 +11,8 @@
     installation    describe dockerd's data directory (starts.py)
     survey JSON     list the containers that are starting
     locked IDS      list those of the containers that dockerd has locked
+    hold JSON       make containers wait for their turn when they start (turns.py)
+    finish ID       end a container's turn
     joining JSON    describe the starting container that has an endpoint (joining.py)
     ping            list the keys whose namespace Docker has dropped
 
@@ -52,6 +54,7 @@ class DnsHelper:
         self._sandboxes = sandboxes.Sandboxes()
         self._fetched: dict[str, bytes] = {}  # by key: each resolv.conf that only Docker could read
         self._poll = trio.Event()
+        self._starts = starts.Starts(engine_socket)
         self._reached = False  # whether Docker's events are being followed
         self._closing = trio.CapacityLimiter(1)
 
@@ -62,6 +65,7 @@ class DnsHelper:
                 self._nursery = nursery
                 nursery.start_soon(self._describe)
                 nursery.start_soon(self._watch)
+                nursery.start_soon(self._starts.turns.run)
                 with contextlib.suppress(ConnectionError):
                     while data := (await helperlink.receive(self._channel))[0]:
                         await nursery.start(self._answer, msgspec.json.decode(data, type=Request))
@@ -94,8 +98,8 @@ class DnsHelper:
             return await sandboxes.forwarders(self._engine, request.subject)
         if verb == "resolvers":
             return await self._resolvers(key)
-        if verb in ("installation", "survey", "locked"):
-            return await starts.answer(self._engine, verb, request.subject, is_up=self._reached)
+        if verb in starts.VERBS:
+            return await self._starts.answer(verb, request.subject, is_up=self._reached)
         if verb == "joining":
             return await joining.answer(self._engine, request.subject, is_up=self._reached)
         if verb == "release":

@@ -62,9 +62,11 @@ ENDPOINT_OPTIONS = ("name", "alias", "allow", f"{labels.OPTION_PREFIX}KEY")
 async def activate(cluster: Cluster, _ask: cnm.Empty) -> dict[str, object]:
     """Answer Plugin.Activate with the list of drivers.
 
-    dockerd makes this call after it has started, so addresses reserved for an earlier dockerd are freed.
+    dockerd makes this call after it has started, so addresses reserved for an earlier dockerd are freed. It
+    has yet to start the containers that have a restart policy.
     """
     reserved.expire(cluster, math.inf)
+    await cluster.part(Requesters).hold()
     return {"Implements": ["NetworkDriver", "IpamDriver"]}
 
 
@@ -213,7 +215,9 @@ async def delete_endpoint(cluster: Cluster, ask: cnm.OfEndpoint) -> cnm.Empty:
     id_ = docker.endpoint_of(cluster, ask.NetworkID, ask.EndpointID)
     if id_ is None:
         return cnm.Empty() if await _release_put_back(cluster, ask.NetworkID) else cnm.UNCHANGED
+    container = cluster.attachments[id_].container
     await detach_ahead(cluster, id_)
+    await cluster.part(Requesters).hold([container])
     # Docker does not retry a failed detach. So the endpoint stays in ``left``, the set of endpoints whose
     # container has stopped, until the detach has succeeded. The periodic job in abandoned.py releases the
     # endpoints that remain in that set.

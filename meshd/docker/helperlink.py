@@ -21,7 +21,7 @@ SOCKETS_MAX = 2  # per message
 
 Verb = Literal[
     "ping", "intercept", "await", "listeners", "release", "udp", "tcp", "probe", "forwarders", "resolvers",
-    "installation", "survey", "locked", "joining",
+    "installation", "survey", "locked", "hold", "finish", "joining",
 ]  # fmt: skip
 
 

@@ -1,17 +1,17 @@
 """Works out which container a request for an address is for, so that the container gets its former address.
 
 Docker 29 names the container. For earlier versions, the helper unit lists the containers that are starting
-(starts.py). dockerd serves a network's containers one at a time, in the order of their arrival, so the
-request is for the one that has waited longest. Containers that arrive together may be mistaken for each
-other. Only the address and its MAC depend on that: names, labels and services come from Docker's description
-of the running container, which also corrects the record of who has the address.
+(starts.py), and lets those with a former address proceed one at a time (turns.py). If there are still
+several, the request is taken to be for the one that has waited longest, which may be wrong. Only the address
+and its MAC depend on that: names, labels and services come from Docker's description of the running
+container, which also corrects the record of who has the address.
 
 Every wait for the helper is bounded, because dockerd is blocked until the request is answered.
 """
 
 import contextlib
 import ipaddress
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 
 import msgspec
@@ -21,10 +21,11 @@ import trio
 from meshd.addresses.former import FormerAddresses
 from meshd.addresses.per_family import who_has
 from meshd.docker import binding, engine, joining, starts
+from meshd.docker.datadir import Installation
 from meshd.docker.dnsproxies import JOIN_S, DnsProxies
 from meshd.docker.engine import ContainerFacts
 from meshd.docker.helperlink import HelperError, Verb
-from meshd.docker.starts import Installation, Question, Starting, Survey
+from meshd.docker.starts import Question, Starting, Survey
 from meshd.endpoints import amend
 from meshd.endpoints.detach import release_vanished
 from meshd.endpoints.reclaim import gone
@@ -40,7 +41,8 @@ log = structlog.get_logger("meshd.docker")
 
 RUNTIME = binding.OWNER
 FILE = "docker-installation.json"  # in state_dir; at boot, dockerd cannot be asked where its files are
-PROBED_MAX = 256  # the most stopped containers that one request checks for dockerd's lock
+HOLD_S = 10.0  # how long dockerd waits while a helper that is just starting takes its leases
+ASKED_MAX = 300  # the most containers that a survey asks about, so that it fits into one message
 ANONYMOUS = ContainerRef(RUNTIME, automatic=True)
 
 
@@ -49,8 +51,7 @@ class Requesters:
 
     def __init__(self, cluster: Cluster, proxies: DnsProxies, wake: Callable[[], None]) -> None:
         self._cluster, self._proxies, self._wake = cluster, proxies, wake
-        self._file = Path(cluster.settings.host.state_dir, FILE)
-        self._installation: Installation | None = None
+        self._installation = self._load()
         self._turn = trio.StrictFIFOLock()
         # The networks on which a request was attributed to a container, by the container's id and start.
         self._attributed: dict[tuple[str, int], set[NetworkId]] = {}
@@ -62,18 +63,16 @@ class Requesters:
         """
         cluster, formers = self._cluster, self._cluster.part(FormerAddresses)
         async with self._turn:
-            starting = await self._starting(network)
-            container = self._named(name, starting or ()) if name else self._next(network, starting or ())
-            if container is None:
-                free = [each for each in formers.on(network, RUNTIME) if formers.is_free(each)]
-                locked = await self._locked([each for each in free if each.container.restartable])
-                if locked is None and starting is None:
-                    # Nothing tells containers apart. Docker's bridge would assign the lowest free address.
-                    automatic = (each for each in free if each.container.automatic)
-                    return Requester(ANONYMOUS, sorted(automatic, key=lambda each: each.index))
-                container = (
-                    msgspec.structs.replace(locked[0].container, automatic=True) if locked else ANONYMOUS
-                )
+            free = [each for each in formers.on(network, RUNTIME) if formers.is_free(each)]
+            survey = await self._survey(free)
+            starting = survey.starting if survey else ()
+            container = self._named(name, starting) if name else await self._next(network, starting)
+            if container is None and survey is not None:
+                container = await self._locked(survey.unseen, network)
+        if container is None:
+            # Nothing tells containers apart. Docker's bridge would assign the lowest free address.
+            automatic = (each for each in free if each.container.automatic)
+            return Requester(ANONYMOUS, sorted(automatic, key=lambda each: each.index))
         # The container's last endpoint still exists if meshd was down when the container stopped.
         await release_vanished(cluster, await gone(cluster, cluster.attachments.of_container(container)))
         own = formers.of(network, container, DOCKER_IFNAME)
@@ -83,20 +82,39 @@ class Requesters:
     def _named(self, name: str, starting: Sequence[Starting]) -> ContainerRef:
         return _reference(next((each.id for each in starting if each.name == name), ""), name)
 
-    def _next(self, network: NetworkId, starting: Sequence[Starting]) -> ContainerRef | None:
+    async def _next(self, network: NetworkId, starting: Sequence[Starting]) -> ContainerRef | None:
         """Choose the container that has waited longest for an address on a network."""
-        waiting = []
-        for each in starting:
-            attributed = self._attributed.setdefault((each.id, each.saved_ns), set())
-            joined = {self._cluster.endpoints[id_].network for id_ in self._endpoints_of(each)}
-            if network in {*map(self._network, each.networks)} - attributed - joined:
-                # A container asks for one network at a time, so one that is joining another comes last.
-                waiting.append((bool(attributed - joined), each.traced_ns, each.saved_ns, each.id, each.name))
-        if not waiting:
+
+        def attributed(each: Starting) -> set[NetworkId]:
+            return self._attributed.setdefault((each.id, each.saved_ns), set())
+
+        def joined(each: Starting) -> set[NetworkId]:
+            return {self._cluster.endpoints[id_].network for id_ in self._endpoints_of(each)}
+
+        def lacking(each: Starting) -> set[NetworkId]:
+            return {*filter(None, map(self._network, each.networks))} - attributed(each) - joined(each)
+
+        def rank(each: Starting) -> tuple[bool, bool, int]:
+            # A container asks for one network at a time, so one that is still joining another cannot be next.
+            return each.is_held, bool(attributed(each) - joined(each)), each.traced_ns
+
+        chosen = min((each for each in starting if network in lacking(each)), key=rank, default=None)
+        if chosen is None:
             return None
-        _, _, saved_ns, id_, name = min(waiting)
-        self._attributed[id_, saved_ns].add(network)
-        return _reference(id_, name)
+        attributed(chosen).add(network)
+        if not lacking(chosen):
+            await self._ask("finish", chosen.id)
+        return _reference(chosen.id, chosen.name)
+
+    async def hold(self, containers: Iterable[ContainerRef | None] | None = None) -> None:
+        """Make containers take turns at their next start. The default is all that are stopped."""
+        if containers is None:
+            formers = self._cluster.part(FormerAddresses).values()
+            containers = (each.container for each in formers if not self._is_on(each.container, each.network))
+        ids = {each.id for each in containers if each and each.runtime == RUNTIME and each.restartable}
+        if ids and self._installation is not None and not self._installation.is_at_least(29):
+            with trio.move_on_after(HOLD_S):
+                await self._ask("hold", msgspec.json.encode(Question(self._installation, (*ids,))).decode())
 
     def _network(self, docker_id: str) -> NetworkId | None:
         with contextlib.suppress(MeshdError):
@@ -116,48 +134,43 @@ class Requesters:
 
     def _vacated(self, network: NetworkId) -> list[FormerAddress]:
         """Return the former addresses of running containers, which are free if those got other ones."""
-        cluster = self._cluster
-        return [
-            each
-            for each in cluster.part(FormerAddresses).on(network, RUNTIME)
-            if each.container.automatic
-            and any(
-                id_ in cluster.endpoints and cluster.endpoints[id_].network == network
-                for id_ in cluster.attachments.of_container(each.container)
-            )
-        ]
+        formers = self._cluster.part(FormerAddresses).on(network, RUNTIME)
+        return [each for each in formers if each.container.automatic and self._is_on(each.container, network)]
 
-    async def _starting(self, network: NetworkId) -> Sequence[Starting] | None:
-        """List the containers that are starting, or return None if dockerd's files cannot tell."""
-        cluster, formers = self._cluster, self._cluster.part(FormerAddresses)
-        remembered = formers.on(network, RUNTIME)
-        if remembered and self._installation is None:
-            self._installation = await trio.to_thread.run_sync(self._load)
+    async def _survey(self, free: Sequence[FormerAddress]) -> Survey | None:
+        """Ask which containers are starting, and return None if the helper cannot read dockerd's files."""
         if self._installation is None:
             return None
-        stopped = {each.container.id: each for each in remembered if each.container.restartable}
-        question = Question(self._installation, tuple(filter(None, stopped)))
-        words = await self._ask("survey", msgspec.json.encode(question).decode())
-        if not words:
+        recent = free[-ASKED_MAX:]
+        kept = {
+            each.container.id: each for each in recent if each.container.id and each.container.restartable
+        }
+        names = tuple(each.container.name for each in recent)
+        question = Question(self._installation, (*kept,), names)
+        if not (words := await self._ask("survey", msgspec.json.encode(question).decode())):
             return None
         survey = msgspec.json.decode(words[0], type=Survey)
-        if removed := formers.removed(stopped[id_] for id_ in survey.removed):
-            await cluster.commit(removed)
+        if removed := self._cluster.part(FormerAddresses).removed(kept[id_] for id_ in survey.removed):
+            await self._cluster.commit(removed)
         current = {(each.id, each.saved_ns) for each in survey.starting}
         self._attributed = {key: value for key, value in self._attributed.items() if key in current}
         for each in survey.starting:
             await self._record(self._endpoints_of(each), _reference(each.id, each.name))
-        return survey.starting if self._installation.leaves_traces else None
+        return survey
 
-    async def _locked(self, formers: Sequence[FormerAddress]) -> list[FormerAddress] | None:
-        """Return those of ``formers`` whose containers dockerd has locked, or None if it does not answer."""
-        if self._installation is None:
-            return None
-        probed = {each.container.id: each for each in formers[-PROBED_MAX:] if each.container.id}
-        found = await self._ask("locked", " ".join(probed)) if probed else []
-        if found is None or (not found and len(formers) > PROBED_MAX):
-            return None
-        return [probed[id_] for id_ in found]
+    async def _locked(self, unseen: Sequence[tuple[str, str]], network: NetworkId) -> ContainerRef | None:
+        """Return the container that dockerd has locked, ANONYMOUS if it is a new one, or None if unknown."""
+        names = {id_: name for id_, name in unseen if not self._is_on(_reference(id_, name), network)}
+        found = await self._ask("locked", " ".join(names)) if names else []
+        if found:
+            return _reference(found[0], names[found[0]])
+        has_traces = self._installation is not None and self._installation.leaves_traces
+        return ANONYMOUS if found is not None or has_traces else None
+
+    def _is_on(self, container: ContainerRef, network: NetworkId) -> bool:
+        """Return whether a container has an endpoint on a network."""
+        endpoints = map(self._cluster.endpoints.get, self._cluster.attachments.of_container(container))
+        return any(each is not None and each.network == network for each in endpoints)
 
     async def joining(self, network: str, endpoint: str) -> ContainerFacts | None:
         """Describe the starting container that has an endpoint, given Docker's ids. None if unknown."""
@@ -178,8 +191,8 @@ class Requesters:
                     return await proxies.link.ask(verb, subject)
                 if settings.names and verb == "joining":
                     return await joining.answer(settings.socket, subject, is_up=False)
-                if settings.names:
-                    return await starts.answer(settings.socket, verb, subject, is_up=True)
+                if settings.names and verb != "hold":
+                    return await starts.Starts(settings.socket).answer(verb, subject, is_up=True)
         except (*engine.UNANSWERED, trio.TooSlowError, HelperError) as error:
             log.info("cannot tell which container is starting", error=engine.why(error), seldom=True)
         return None
@@ -217,6 +230,11 @@ class Requesters:
         if words and (found := msgspec.json.decode(words[0], type=Installation)) != self._installation:
             self._installation = found
             await trio.to_thread.run_sync(files.write, self._file, words[0])
+        await self.hold()
+
+    @property
+    def _file(self) -> Path:
+        return Path(self._cluster.settings.host.state_dir, FILE)
 
     def _load(self) -> Installation | None:
         try:

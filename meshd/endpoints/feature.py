@@ -4,7 +4,7 @@ from functools import partial
 
 from meshd.alarms import Alarm
 from meshd.config import UNDERLAY_CHECK_S
-from meshd.endpoints import hostaccess, inherited, reserved, views
+from meshd.endpoints import hostaccess, inherited, reserved, staleflows, views
 from meshd.endpoints.abandoned import Abandoned
 from meshd.endpoints.adopt import adopt
 from meshd.endpoints.adoption import Adoption
@@ -30,7 +30,7 @@ from meshd.state.store import Change
 
 def _hooks(cluster: Cluster) -> Hooks:
     reach, abandoned, orphans = Propagation(cluster), Abandoned(cluster), Orphans()
-    adoption, voided = Adoption(), Voided(cluster)
+    adoption, voided, flows = Adoption(), Voided(cluster), staleflows.StaleFlows(cluster)
 
     def alarm_raised(alarm: Alarm) -> None:
         adoption.lost_state |= alarm.kind is ROLLED_BACK
@@ -42,6 +42,7 @@ def _hooks(cluster: Cluster) -> Hooks:
     def endpoint_changed(change: Change) -> None:
         if change.key.kind == Kind.ENDPOINT:
             voided.changed(change)
+        flows.changed(change)
         if change.body is None and isinstance(change.former, Endpoint):
             cluster.background(_endpoint_gone, cluster, change.former.network)
 
@@ -58,7 +59,7 @@ def _hooks(cluster: Cluster) -> Hooks:
         await adopt(cluster)
 
     return Hooks(
-        parts=[reach, adoption, voided, views.Listings(partial(views.endpoints, cluster))],
+        parts=[reach, adoption, voided, flows, views.Listings(partial(views.endpoints, cluster))],
         on_record={
             Kind.NETWORK: network_changed,
             Kind.LOCAL_NETWORK: network_changed,
@@ -70,6 +71,7 @@ def _hooks(cluster: Cluster) -> Hooks:
         jobs=[
             Job(lambda: release_vanished(cluster, cluster.reconciler.vanished(cluster.now()))),
             Job(abandoned.release),
+            Job(flows.delete, every_s=staleflows.EVERY_S),
             Job(check_orphans),
             Job(partial(inherited.refresh_all, cluster)),
             Job(lambda: reserved.expire(cluster, cluster.now())),

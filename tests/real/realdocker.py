@@ -79,8 +79,8 @@ class Engine:
         self.begin(*flags)
         self.well("import", "-c", 'CMD ["sleep","100000"]', str(image(self.dir.parent)), IMAGE)
 
-    def begin(self, *flags: str) -> None:
-        """Start both daemons, as a booting machine does."""
+    def begin(self, *flags: str, between: Callable[[], None] = lambda: None) -> None:
+        """Start both daemons, as a booting machine does. ``between`` runs once the engine's mounts exist."""
         (self.dir / "containerd.toml").write_text(CONTAINERD)
         with (self.dir / "containerd.log").open("ab") as log:
             self._containerd = subprocess.Popen(
@@ -90,6 +90,7 @@ class Engine:
             )  # fmt: skip
         try:
             wait_for("containerd listens", START_S, lambda: self.inside("test", "-S", CONTAINERD_SOCKET) == 0)
+            between()
             self.start(*flags)
         except Failed as error:
             raise Failed(f"{error.what}\n{self.tail()}") from None

@@ -123,7 +123,7 @@ def test_containers_of_three_engines_and_a_process_meet(
     one.well("stop", "-t", "0", "c1")
     assert one.endpoints() == []
     one.well("start", "c1")
-    assert one.ip("c1", blue) != first  # the address rests
+    assert one.ip("c1", blue) == first
     two.host.wait_rows(one.networks("c1")[blue]["MacAddress"])
     assert one.pings("c1", two.ip("c2", blue))
     for engine, name in zip(engines, ("c1", "c2", "c3"), strict=True):
@@ -427,7 +427,7 @@ def test_a_reboot_brings_networks_and_containers_back(
     one, two, _ = engines
     one.run("auto", blue, "--restart", "always")
     two.run("peer", blue)
-    before = one.endpoints()[0]["id"]
+    before, address = one.endpoints()[0]["runtime_id"], one.ip("auto", blue)
     one.crash()
     one.host.kill()
     folder = Path("/run/meshd-lab") / f"boot-{real_lab.id}"
@@ -446,8 +446,11 @@ def test_a_reboot_brings_networks_and_containers_back(
         one.host.wait_ready()
         wait_for("the container runs", 60.0, lambda: one.running("auto"))
         wait_for(
-            "its endpoint is another", SOON_S, lambda: [e["id"] != before for e in one.endpoints()] == [True]
+            "its endpoint is another",
+            SOON_S,
+            lambda: [e["runtime_id"] != before for e in one.endpoints()] == [True],
         )
+        assert one.ip("auto", blue) == address
         two.host.wait_rows(one.endpoints()[0]["mac"])
         assert two.pings("peer", one.ip("auto", blue))
         one.host.wait_in_sync()

@@ -135,11 +135,12 @@ def test_a_running_container_leaves_a_network_and_comes_back_with_its_port(
     podman.run("run", "-d", "--network", NETWORK, "--name", "db", "-p", "8096:80", NAME, *SERVE)
     try:
         assert fetched(podman, 8096) == "served\n"
+        (before,) = podman.place.endpoints(NETWORK)
         podman.run("network", "disconnect", NETWORK, "db")
         assert podman.place.endpoints(NETWORK) == []
         podman.run("network", "connect", NETWORK, "db")
         (again,) = podman.place.endpoints(NETWORK)
-        assert again["published"] == ["8096:80/tcp"]
+        assert (again["published"], v4(again)) == (["8096:80/tcp"], v4(before))
         peer["lab_host"].wait_rows(again["mac"])
         assert ping(peer["ns"], v4(again)).lost == 0
         assert fetched(podman, 8096) == "served\n"

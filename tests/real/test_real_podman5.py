@@ -92,7 +92,10 @@ def test_a_container_has_its_names_and_port_also_after_a_restart(lab, hosts, on)
     serve(on, "web", f"--network blue -p 8080:80 --network-alias www --network-alias {'x' * 64}")
     wait_for_port(lab, on.host, 8080, "web")
     wait_for_page(on, "web", "peer", "peer")
+    address = "podman inspect -f '{{.NetworkSettings.Networks.blue.IPAddress}}' web"
+    before = on(address)
     on("podman restart -t0 web")
+    assert on(address) == before
     wait_for_port(lab, on.host, 8080, "web")
     wait_for_page(hosts[1], "peer", "www", "web")
 

@@ -41,6 +41,9 @@ class Server(Machine):
         (folder / "keyring").write_text(keys.format_keyring(RING))
         self.configure()
 
+    def forget_connections(self, changed):
+        pass
+
     def configure(self, more="", plugin=""):
         """Write the settings; ``more`` begins in [gossip]."""
         self.source.write_text(

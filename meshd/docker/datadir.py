@@ -1,0 +1,191 @@
+"""Reads a container's state from dockerd's data directory, which needs root. Nothing there is ever written.
+
+Docker's API cannot show a start in progress: it lists the container as stopped, and at boot it answers only
+after the containers have started. But a start leaves traces in the data directory, in this order:
+
+    20.10 to 27   mounts the root file system; for each network, requests an address and adds it to `hosts`
+    28            writes `hostname`; creates the process; rewrites `hosts`; then the same for each network
+
+At the end of each start or stop, dockerd saves the container's state in `config.v2.json`. That file also
+holds the container's secrets, so only the fields of ``Saved`` are read.
+"""
+
+import contextlib
+import functools
+import os
+import re
+import stat
+import time
+from pathlib import Path
+
+import msgspec
+
+CONTAINER_ID = re.compile(r"[0-9a-f]{64}")
+TRACE_S = 120  # an older trace is a leftover, such as a mount that dockerd failed to remove
+HOSTS_MAX_CHARS = 1 << 20
+ADDRESSES_MAX = 64
+
+
+class Installation(msgspec.Struct, frozen=True):
+    """The fields of GET /info that say where dockerd leaves which traces."""
+
+    DockerRootDir: str
+    Driver: str = ""  # the storage driver
+    ServerVersion: str = ""
+
+    def is_at_least(self, major: int) -> bool:
+        """Compare dockerd's version. A development build counts as the newest."""
+        digits = re.match(r"[0-9]{1,4}", self.ServerVersion)
+        return digits is None or int(digits[0]) >= major
+
+    @property
+    def leaves_traces(self) -> bool:
+        """Whether every start can be seen in the data directory."""
+        return self.is_at_least(28) or self.Driver in ("overlay2", "overlayfs")
+
+    def verified(self) -> "Installation":
+        """Resolve symbolic links, and raise OSError unless only root can change the containers' files.
+
+        The helper gets the path from the daemon, which must not be able to make it read other files.
+        """
+        root = Path(os.path.realpath(self.DockerRootDir.replace("\0", ""), strict=True))
+        for found in (root.lstat(), (root / "containers").lstat()):
+            if found.st_uid not in (0, os.geteuid()) or found.st_mode & (stat.S_IWGRP | stat.S_IWOTH):
+                raise PermissionError(f"others than root can write to {root}")
+        return msgspec.structs.replace(self, DockerRootDir=str(root))
+
+    def containers(self) -> list["ContainerFiles"]:
+        """List all containers. Raises OSError."""
+        names = (each.name for each in Path(self.DockerRootDir, "containers").iterdir())
+        return [ContainerFiles(self, name) for name in names if CONTAINER_ID.fullmatch(name)]
+
+
+class _Fixed(msgspec.Struct, frozen=True):
+    IPv4Address: str = ""
+
+
+class _Network(msgspec.Struct, frozen=True):
+    NetworkID: str = ""  # empty until the container's first start
+    IPAMConfig: _Fixed | None = None
+
+
+class _Networks(msgspec.Struct, frozen=True):
+    Networks: dict[str, _Network] | None = None
+
+
+class _State(msgspec.Struct, frozen=True):
+    Running: bool = False
+    Restarting: bool = False  # waiting for the restart policy's delay; ``Running`` is true as well
+
+
+class _Config(msgspec.Struct, frozen=True):
+    Hostname: str = ""
+
+
+class Saved(msgspec.Struct, frozen=True):
+    """A container's config.v2.json."""
+
+    Name: str = ""
+    State: _State = _State()
+    Config: _Config = _Config()
+    NetworkSettings: _Networks = _Networks()
+
+    def automatic_networks(self) -> dict[str, str]:
+        """Map the name of each network on which the container has no fixed address to its id, or to ""."""
+        return {
+            name: network.NetworkID
+            for name, network in (self.NetworkSettings.Networks or {}).items()
+            if not (network.IPAMConfig and network.IPAMConfig.IPv4Address)
+        }
+
+
+class ContainerFiles:
+    """One container's files. If they are missing or unreadable, the container counts as not starting."""
+
+    def __init__(self, installation: Installation, id_: str) -> None:
+        self.id, self._installation = id_, installation
+        # Paths are strings, because pathlib is too slow for a survey of a thousand containers.
+        self.folder = f"{installation.DockerRootDir}/containers/{id_}"
+
+    def saved_ns(self) -> int:
+        """Return when dockerd last saved the container's state, or 0 if the container was removed."""
+        return _changed_ns(f"{self.folder}/config.v2.json")
+
+    def saved(self) -> Saved:
+        """Return the container's state as of its last start or stop."""
+        with contextlib.suppress(OSError, ValueError, RecursionError):
+            found = os.stat(path := f"{self.folder}/config.v2.json")
+            return _read(path, (found.st_ctime_ns, found.st_ino, found.st_size))
+        return Saved()
+
+    def is_running(self) -> bool:
+        """Return whether the container has finished starting, and has not finished stopping."""
+        state = self.saved().State
+        return state.Running and not state.Restarting
+
+    def last_opened(self) -> tuple[str, bool]:
+        """Return the last file that a start opens before it requests an address, and whether to write it.
+
+        Raises OSError if there is none with this version and storage driver.
+        """
+        if self._installation.is_at_least(28):
+            return f"{self.folder}/hosts", True
+        return f"{self._layer()}/lower", False
+
+    def may_request_next(self) -> bool:
+        """Return whether a request may follow if dockerd is opening the file ``last_opened`` now."""
+        return not self.is_running() and (not self._installation.is_at_least(28) or self._has_hostname())
+
+    def traced_ns(self) -> int:
+        """Return the time of the latest trace if the container is requesting addresses, and otherwise 0."""
+        if not self.may_request_next():
+            return 0
+        hosts_ns = _changed_ns(f"{self.folder}/hosts")
+        if self._installation.is_at_least(28):
+            traced_ns = hosts_ns if hosts_ns > _changed_ns(f"{self.folder}/hostname") else 0
+        else:
+            # `docker restart` keeps the file system mounted, and starts once it has saved the stopped state.
+            traced_ns = (
+                max(mounted_ns, self.saved_ns(), hosts_ns) if (mounted_ns := self._mounted_ns()) else 0
+            )
+        return traced_ns if time.time_ns() - traced_ns < TRACE_S * 10**9 else 0
+
+    def addresses(self) -> tuple[str, ...]:
+        """Return the addresses that a starting container has got so far."""
+        hosts, hostname = Path(self.folder, "hosts"), self.saved().Config.Hostname
+        with contextlib.suppress(OSError):
+            if _changed_ns(str(hosts)) > self.saved_ns():
+                with hosts.open(errors="replace") as file:
+                    lines = map(str.split, file.read(HOSTS_MAX_CHARS).splitlines())
+                return tuple(words[0][:64] for words in lines if hostname in words[1:])[:ADDRESSES_MAX]
+        return ()
+
+    def _has_hostname(self) -> bool:
+        return _changed_ns(f"{self.folder}/hostname") >= self.saved_ns() > 0
+
+    def _mounted_ns(self) -> int:
+        """Return about when the root file system was mounted, or 0 if it is not mounted."""
+        root = self._installation.DockerRootDir
+        try:
+            layer = self._layer()
+        except OSError:  # the containerd image store, or a storage driver that leaves no trace
+            return _changed_ns(f"{root}/rootfs/overlayfs/{self.id}")
+        mount_point_ns = _changed_ns(f"{layer}/merged")
+        return mount_point_ns and (_changed_ns(f"{layer}/work/work") or mount_point_ns)
+
+    def _layer(self) -> str:
+        root = self._installation.DockerRootDir
+        name = Path(f"{root}/image/overlay2/layerdb/mounts/{self.id}/mount-id").read_bytes()
+        return f"{root}/overlay2/{name[:64].decode(errors='replace')}"
+
+
+@functools.lru_cache(4096)
+def _read(path: str, _version: tuple[int, ...]) -> Saved:
+    return msgspec.json.decode(Path(path).read_bytes(), type=Saved)
+
+
+def _changed_ns(path: str) -> int:
+    try:
+        return os.stat(path).st_ctime_ns
+    except (OSError, ValueError):
+        return 0

@@ -1,0 +1,77 @@
+"""Deletes this host's conntrack entries for released addresses, wherever the endpoint was.
+
+Otherwise the address's next holder would inherit flows: NAT would keep sending it the clients of the former
+holder, and other firewalls would accept their packets as established. A deletion walks the whole conntrack
+table, so addresses are collected for a periodic job, unless one is assigned again before the job runs.
+"""
+
+from typing import NamedTuple
+
+from meshd.model import Endpoint, EndpointId
+from meshd.plan.changes.stale_flows import FlowChanges
+from meshd.runtime.cluster import Cluster
+from meshd.state.addresses.singles import places
+from meshd.state.store import Change
+
+EVERY_S = 5.0
+
+
+class _Interface(NamedTuple):
+    id: EndpointId
+    mac: bytes
+    created_ms: int
+
+
+class StaleFlows:
+    """The released addresses that may still have conntrack entries on this host."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self._cluster = cluster
+        self._released: dict[bytes, _Interface] = {}  # each address's former holder
+
+    def changed(self, change: Change) -> None:
+        """Follow a change to an endpoint's record."""
+        cluster, id_, before, after = self._cluster, change.key.id, change.former, change.body
+        # A host may miss the tombstone between two endpoints that have the same id.
+        is_same = (
+            isinstance(before, Endpoint)
+            and isinstance(after, Endpoint)
+            and before.created_ms == after.created_ms
+        )
+        if isinstance(before, Endpoint) and not is_same and self._is_seen_here(change, before):
+            self._released |= dict.fromkeys(before.ips, _Interface(id_, before.mac, before.created_ms))
+            # The record of the address's next holder may have overtaken the tombstone.
+            for network, index in places(before):
+                for holder in cluster.usage.of(network).holders.get(index, ()):
+                    self._assigned(holder)
+        self._assigned(id_)
+
+    def _assigned(self, id_: EndpointId) -> None:
+        """Delete entries at once if an endpoint has a released address."""
+        if (endpoint := self._cluster.endpoints.get(id_)) is None:
+            return
+        for ip in self._released.keys() & endpoint.ips:
+            former = self._released[ip]
+            # A running container keeps its flows when its record returns or is rebuilt (adopt.py).
+            if former.mac == endpoint.mac and (former.id != id_ or former.created_ms == endpoint.created_ms):
+                del self._released[ip]
+            else:
+                self._cluster.background(self.delete)
+
+    def _is_seen_here(self, change: Change, ended: Endpoint) -> bool:
+        """Return whether an endpoint has really ended, and this host may have carried its packets."""
+        cluster = self._cluster
+        if change.item is None and change.key.id in cluster.attachments:
+            return False  # its record is about to be rewritten (voided.py)
+        is_used = (
+            bool(cluster.endpoints.at(ended.network, cluster.me)) or ended.network in cluster.served.networks
+        )
+        return is_used or ended.host == cluster.me
+
+    async def delete(self) -> None:
+        """Delete the entries of all released addresses. Call every EVERY_S. Raises KernelError."""
+        cluster, released = self._cluster, frozenset(self._released)
+        self._released.clear()
+        if released:
+            forget = cluster.kernel.forget_connections
+            await cluster.reconciler.in_kernel_thread(forget, FlowChanges(given_up=released))
