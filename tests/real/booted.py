@@ -210,9 +210,14 @@ class BootedHost:
         try:
             self._process.wait(BOOT_S)
         except subprocess.TimeoutExpired:
-            self._process.kill()
+            # Killing only nspawn would leave the host running beside its next boot.
+            jobs = self.sh("systemctl list-jobs; ps -eo pid,stat,cgroup:90,args", check=False)
+            with suppress(ProcessLookupError):
+                os.kill(self._init or self._process.pid, signal.SIGKILL)
             self._process.wait()
-        self._init = 0
+            assert how == signal.SIGKILL, f"{self.name} did not shut down within {BOOT_S:.0f} s:\n{jobs}"
+        finally:
+            self._init = 0
 
     def remove(self) -> None:
         """Stop and leave nothing behind."""

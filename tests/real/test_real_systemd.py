@@ -56,7 +56,9 @@ def test_a_fresh_installation_has_its_user_its_settings_and_one_cluster(lan: Boo
         assert alive(host) == ["host1", "host2", "host3"]
         assert host.sh("systemctl is-active meshd.service meshd.socket").split() == ["active", "active"]
         assert host.sh("systemctl is-enabled meshd.service meshd.socket").split() == ["enabled", "enabled"]
-        assert host.sh("sysctl -n net.ipv4.ip_forward net.ipv6.conf.all.forwarding").split() == ["0", "0"]
+        # The default bridge network needs IPv4 forwarding, which meshd limits to its own networks.
+        assert host.sh("sysctl -n net.ipv4.ip_forward net.ipv6.conf.all.forwarding").split() == ["2", "0"]
+        assert "meshd_transit" in host.sh("nft list tables")
         status = host.sh(f"grep -E '^(Uid|CapEff|CapBnd|NoNewPrivs)' /proc/{main_pid(host)}/status")
         uid = host.sh("id -u meshd").strip()
         assert re.search(rf"Uid:\t{uid}\t", status)

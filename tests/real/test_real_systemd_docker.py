@@ -198,6 +198,9 @@ network_backend = "cni"
 cni_plugin_dirs = ["/opt/cni/bin", "/usr/lib/cni"]
 """
 STORAGE = '[storage]\ndriver = "vfs"\nrunroot = "/run/containers/storage"\ngraphroot = "/var/lib/containers/storage"\n'
+# If systemd ends a container before podman-restart.service does, podman 4.3 starts it again during the shutdown,
+# and hangs there until systemd kills it.
+PODMAN_STOPS_FIRST = "[Unit]\nBefore=podman-restart.service\n"
 SLOW_EXIT = "trap 'sleep {}; exit' TERM; sleep 100000 & wait"
 TASK = f"""[Unit]
 Requires=containerd.service
@@ -223,6 +226,7 @@ def test_containerd_and_podman_detach_at_shutdown_and_attach_at_boot(lan: Booted
     first.write("/etc/containers/storage.conf", STORAGE)
     first.write("/etc/systemd/system/task.service", TASK)
     first.write("/etc/systemd/system/podman-restart.service.d/cgroups.conf", WRITABLE_CGROUPS)
+    first.write("/etc/systemd/system/libpod-.scope.d/order.conf", PODMAN_STOPS_FIRST)
     first.sh(
         f"meshctl cni install --network {NETWORK}; mkdir /root/rootfs; tar -xf /root/image.tar -C /root/rootfs"
     )
