@@ -26,6 +26,7 @@ ISOLATED = ("*", "*", "app=web", "app=db", "tier=1", "c2", "c3")
 SELECTORS = (
     *ISOLATED, "app=web,tier=1", "c4", "c5", "front", "front", "host", "outside", "outside", "10.7.0.0/30",
     "10.7.0.4/31", "10.7.0.0/16", "192.0.2.0/24", "0.0.0.0/0", "fd07::2/127", "2001:db8::/32", "::/0",
+    "internet:all", "internet:all-192.0.2.0/30",
 )  # fmt: skip
 PORTS = (
     (), ("80/tcp",), ("80/udp",), ("icmp",), ("5432/tcp", "5432/udp"), ("5370-5632/tcp",), ("5432-5440/udp",),

@@ -28,7 +28,9 @@ from tests.lab.outsidesite import (
     outside_of,
     reaches,
 )
-from tests.support.sockets import ANSWER_S, SILENCE_S, Server, connect, exchange, socket_in
+from tests.support.sockets import ANSWER_S, SILENCE_S, Server, ask, connect, exchange, socket_in
+
+pytestmark = pytest.mark.long
 
 _numbers = itertools.count()
 
@@ -53,9 +55,9 @@ class Network:
         self.two.json("network", "create", self.name, "--ipv6")
         self.one.wait_network(self.name)
 
-    def run(self, name, host=None):
+    def run(self, name, host=None, *flags):
         ns = self.lab.container(f"{name[:3]}{next(_numbers)}")
-        made = (host or self.one).json("attach", self.name, "--netns", ns, "--name", name)
+        made = (host or self.one).json("attach", self.name, "--netns", ns, "--name", name, *flags)
         return SimpleNamespace(ns=ns, ips=[ip.partition("/")[0] for ip in made["ips"]])
 
     def serve(self, ns, port=PORT):
@@ -117,7 +119,6 @@ def test_a_lookup_opens_its_addresses_for_that_container_and_port(world, net):
             exchange(connection)
 
 
-@pytest.mark.long
 def test_a_static_name_and_a_lookup_from_before_the_isolation_count(world, net):
     worker = net.run("worker")
     net.one.json("dns", "add", "printer", PUBLIC[1])
@@ -134,7 +135,6 @@ def test_a_static_name_and_a_lookup_from_before_the_isolation_count(world, net):
     assert first_packet_passes(world.zone, worker.ns, "printer.mesh.internal", "A")
 
 
-@pytest.mark.long
 def test_trace_and_denied_know_the_lookups(world, net):
     worker = net.run("worker")
     world.zone.update({"yes.test": [PUBLIC[0]], "no.test": [PUBLIC[1]]})
@@ -154,7 +154,6 @@ def test_trace_and_denied_know_the_lookups(world, net):
     assert [each["to"] for each in flows if each["from"] == "worker"] == [PUBLIC[1]]
 
 
-@pytest.mark.long
 @pytest.mark.timeout(400)
 def test_open_connections_outlive_the_ttl_and_a_restart(world, net):
     worker, host = net.run("worker"), net.one
@@ -197,7 +196,6 @@ def test_open_connections_outlive_the_ttl_and_a_restart(world, net):
         assert first_packet_passes(world.zone, worker.ns, "new.test", "A")
 
 
-@pytest.mark.long
 def test_a_flood_of_lookups_is_bounded_and_spares_open_connections(world, net):
     worker = net.run("worker")
     net.allow("worker", "domain:*.test")
@@ -215,7 +213,6 @@ def test_a_flood_of_lookups_is_bounded_and_spares_open_connections(world, net):
     assert listed.count("198.18.") == 2047
 
 
-@pytest.mark.long
 def test_the_internet_leaves_out_private_addresses_the_hosts_and_the_exceptions(net):
     web, db, second = net.run("web"), net.run("db", net.two), "192.0.2.77"
     wires.batch(net.two.ns, [f"addr add {second}/24 dev eth0"])
@@ -233,6 +230,21 @@ def test_the_internet_leaves_out_private_addresses_the_hosts_and_the_exceptions(
         assert net.allows("web", ip)
 
 
+def test_a_published_port_can_be_open_to_the_internet_only(net):
+    net.serve(net.run("web", net.one, "--publish", f"18080:{PORT}").ns)
+    lan = wires.lan_namespace(net.lab.id)
+    callers = [(lan, PUBLIC[0]), (lan, PUBLIC[1]), (lan, PRIVATE), (net.two.ns, "192.0.2.2")]
+
+    def served(seconds):
+        answers = (ask(ns, "192.0.2.1", 18080, source=(ip, 0), seconds=seconds) for ns, ip in callers)
+        return [isinstance(each, tuple) for each in answers]
+
+    assert all(served(ANSWER_S))
+    net.allow("internet", "web", "--port", PORT, "--except", PUBLIC[1])
+    net.policy("isolate")
+    assert served(2) == [True, False, False, False]
+
+
 def sctp(source_port, port, chunk, tag):
     """Build an SCTP packet with an INIT (1) or INIT ACK (2) chunk. Not every kernel has SCTP sockets."""
     head, body = (
@@ -247,7 +259,6 @@ def sctp(source_port, port, chunk, tag):
     return head + struct.pack("<I", crc ^ 0xFFFFFFFF) + body
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("family", [0, 1])
 def test_an_sctp_port_is_allowed_with_its_replies(net, family):
     client, server = net.run("client"), net.run("server", net.two)
@@ -280,7 +291,6 @@ def test_an_sctp_port_is_allowed_with_its_replies(net, family):
     assert is_dropped(client.ns, server.ips[family], 3868)
 
 
-@pytest.mark.long
 @pytest.mark.remedy("policy-old-rules")
 @pytest.mark.timeout(300)
 def test_a_released_host_reads_no_new_rule_as_allowing_more_and_its_own_rule_keeps_its_meaning(world, net):

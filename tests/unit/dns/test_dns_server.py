@@ -129,6 +129,27 @@ async def test_an_endpoint_is_named_once_it_is_reachable_and_until_it_is_removed
     assert await rig.ask("web") == ["127.0.0.6"]
 
 
+@pytest.mark.parametrize(
+    ("name", "address", "by_tcp"),
+    [("client3", OTHER, False), ("client3", OTHER, True), ("example.com", FIRST, False)],
+)
+async def test_a_watched_reply_is_held_until_it_is_admitted(rig, name, address, by_tcp):
+    seen, admitted = [], trio.Event()
+
+    async def admit(reply):
+        seen.append(reply)
+        await admitted.wait()
+
+    rig.resolver.directory.watch_of = {CLIENT: SimpleNamespace(wants=bool, admit=admit)}.get
+    await rig.site(FIRST)
+    await rig.start([FIRST])
+    for _ in range(2):  # the second query would find a cached reply
+        assert await rig.ask(name, by_tcp=by_tcp, wait=0.05) is None
+    admitted.set()
+    assert await rig.ask(name, by_tcp=by_tcp) == [address]
+    assert seen
+
+
 async def test_endpoints_of_a_failed_host_give_way_to_others(rig):
     rig.put(5, "client1", rig.peer)
     await rig.start()
