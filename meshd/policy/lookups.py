@@ -4,6 +4,7 @@ An answer is *current* until its TTL and a grace period have passed, and allows 
 is *lapsed*: it allows only open connections, and is forgotten once the endpoint has none to that address.
 """
 
+import itertools
 import math
 from collections.abc import Iterable, Iterator, Set
 from typing import NamedTuple
@@ -13,6 +14,7 @@ ALIASES_MAX = 256  # limit on the CNAME targets that are remembered for one endp
 NAMES_PER_ALIAS_MAX = 4
 GRACE_S = 30  # added to each TTL, because programs such as the JVM cache an answer for that long regardless
 TTL_MAX_S = 86_400
+RENEWAL_MIN_S = 10  # a smaller extension of an answer is no change, and so is not saved at once
 LAPSED = 0.0  # the expiry time of a lapsed answer
 
 Answer = tuple[bytes, str]
@@ -42,18 +44,17 @@ class Lookups:
 
     def __getitem__(self, ip: bytes) -> Resolved:
         names = sorted(self._names.get(ip, ()))
-        lapsed = tuple(name for name in names if self.expiry[ip, name] == LAPSED)
-        return Resolved(tuple(name for name in names if name not in lapsed), lapsed)
+        current = tuple(name for name in names if self.expiry[ip, name] != LAPSED)
+        return Resolved(current, tuple(name for name in names if self.expiry[ip, name] == LAPSED))
 
     def add(self, ip: bytes, name: str, until: float) -> set[bytes]:
         """Record an answer. If there are too many, forget the oldest one that has no open connection."""
         before = self.expiry.pop((ip, name), None)
-        changed = set() if before else {ip}
+        changed = set() if before and until - before < RENEWAL_MIN_S else {ip}
         if len(self.expiry) >= ANSWERS_MAX:
-            unused = (
-                each for each in self.expiry if each[0] not in self.in_use or len(self._names[each[0]]) > 1
-            )
-            changed |= self.forget([next(unused, None) or next(iter(self.expiry))])
+            unused = (each for each in self.expiry if each[0] not in self.in_use)
+            shared = (each for each in self.expiry if len(self._names[each[0]]) > 1)
+            changed |= self.forget([next(itertools.chain(unused, shared, self.expiry))])
         self.expiry[ip, name] = max(until, before or LAPSED)
         self._names.setdefault(ip, set()).add(name)
         if until != LAPSED:

@@ -168,9 +168,21 @@ async def test_a_full_table_forgets_the_oldest_unused_answer(rig, monkeypatch):
     assert rig.in_kernel() == [ONE, "203.0.113.8", "203.0.113.9"]
 
 
+def test_a_full_table_prefers_an_unused_address_to_a_second_name_of_a_used_one(monkeypatch):
+    monkeypatch.setattr(lookups, "ANSWERS_MAX", 4)
+    table = lookups.Lookups()
+    table.in_use = {b"kept", b"busy"}
+    for ip, name in ((b"kept", "a"), (b"busy", "b"), (b"busy", "c"), (b"idle", "d"), (b"busy", "e")):
+        table.add(ip, name, 1.0)
+    assert table[b"busy"].current == ("b", "c", "e")
+    table.add(b"busy", "f", 1.0)
+    assert (table[b"kept"].current, table[b"busy"].current) == (("a",), ("c", "e", "f"))
+
+
 async def test_a_restart_keeps_each_answer_for_the_rest_of_its_time(rig, tmp_path):
-    await rig.look_up("api.example.com", ONE, ttl=1000)
     await rig.look_up("a.cdn.test", TWO, ttl=10)
+    for ttl in (10, 1000):  # a renewal is saved too
+        await rig.look_up("api.example.com", ONE, ttl=ttl)
     (tmp_path / lookupfiles.FOLDER / ("0" * 32)).write_bytes(b"\xc1damaged")
     rig.world.time += 500
     restarted = DomainRules(rig.cluster, rig.cluster.part(Policies))
