@@ -22,6 +22,7 @@ from meshd.state.store import Change
 log = structlog.get_logger("meshd.addresses")
 
 REMEMBERED_MAX = 1024  # per host; a bridge has no more ports than that
+LONG_RUN_MS = 600_000  # a named container that ran this long is likely to be started again
 
 
 class FormerAddresses(IndexedDict[bytes, FormerAddress]):
@@ -65,13 +66,15 @@ class FormerAddresses(IndexedDict[bytes, FormerAddress]):
         """Return whether no endpoint has or awaits a former address."""
         return former.index not in self._tables.usage.of(former.network).holders
 
-    def remember(self, endpoints: Iterable[EndpointId]) -> tuple[list[Item], list[Key]]:
+    def remember(self, endpoints: Iterable[EndpointId], now_ms: int) -> tuple[list[Item], list[Key]]:
         """Return the records to write and the records to drop when these local endpoints are released."""
         tables, new, dropped = self._tables, dict[bytes, FormerAddress](), set[bytes]()
         for id_ in endpoints:
             endpoint, attachment = tables.endpoints.get(id_), tables.attachments.get(id_)
             if endpoint is None or attachment is None or (container := attachment.container) is None:
                 continue
+            if container.name and now_ms - endpoint.created_ms >= LONG_RUN_MS:
+                container = msgspec.structs.replace(container, restartable=True)
             self._serial += 1
             former = FormerAddress(
                 endpoint.network, endpoint.index, endpoint.ips, container, attachment.ifname, self._serial

@@ -2,6 +2,8 @@
 
 from collections.abc import Mapping
 
+import msgspec
+
 from meshd.addresses.former import FormerAddresses
 from meshd.cni.config import AddRequest
 from meshd.cni.names import fitted
@@ -15,7 +17,8 @@ def requester(cluster: Cluster, asked: AddRequest, args: Mapping[str, str], cont
     """Identify the container of an ADD. ``args`` is CNI_ARGS. Raises NotFound if the network is unknown.
 
     A Kubernetes pod is known by its UID, because each of its sandboxes has a new container id. Only podman
-    keeps stopped containers as a rule, and only its names are unique on a host.
+    keeps stopped containers as a rule, and only its names are unique on a host. But it does not report their
+    removal, so a container's address is not kept from others until it has returned once or has run for long.
     """
     request = asked.request
     is_podman = asked.netavark is not None or asked.is_podman_4
@@ -23,8 +26,8 @@ def requester(cluster: Cluster, asked: AddRequest, args: Mapping[str, str], cont
         runtime="cni",
         id=fitted(args.get("K8S_POD_UID") or container_id),
         name=(request.name or "") if is_podman else "",
-        restartable=is_podman,
         automatic=not request.ips,
     )
     network = networks.resolve(cluster, request.network)
-    return Requester(container, cluster.part(FormerAddresses).of(network.id, container, request.ifname))
+    formers = cluster.part(FormerAddresses).of(network.id, container, request.ifname)
+    return Requester(msgspec.structs.replace(container, restartable=is_podman and bool(formers)), formers)

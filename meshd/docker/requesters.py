@@ -194,7 +194,8 @@ class Requesters:
                 if settings.names and verb != "hold":
                     return await starts.Starts(settings.socket).answer(verb, subject, is_up=True)
         except (*engine.UNANSWERED, trio.TooSlowError, HelperError) as error:
-            log.info("cannot tell which container is starting", error=engine.why(error), seldom=True)
+            say = log.warning if verb == "survey" and proxies.link is not None else log.info
+            say("cannot tell which container is starting", error=engine.why(error), seldom=True)
         return None
 
     async def described(self, container: Sequence[ContainerFacts], endpoints: Sequence[EndpointId]) -> None:

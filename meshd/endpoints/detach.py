@@ -158,7 +158,7 @@ async def release(cluster: Cluster, endpoint_ids: Sequence[EndpointId]) -> bool:
     forget = [Key(Kind.ATTACHMENT, e) for e in endpoint_ids if e in cluster.attachments]
     if ended or forget:
         tombstones = [_tombstone(cluster, item) for item in ended]
-        formers, replaced = cluster.part(FormerAddresses).remember(endpoint_ids)
+        formers, replaced = cluster.part(FormerAddresses).remember(endpoint_ids, cluster.wall_ms())
         await cluster.commit([*tombstones, *formers], [*forget, *replaced, *_old_local_tombstones(cluster)])
     # An endpoint that was rewritten while its tombstone was being committed needs another tombstone.
     while again := [item for old in ended if (item := own_item(cluster, old.id)) is not None]:

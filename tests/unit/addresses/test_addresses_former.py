@@ -1,5 +1,7 @@
 """A container that its runtime names gets its former address, and other endpoints avoid that address."""
 
+from functools import partial
+
 import pytest
 import trio.testing
 from msgspec.structs import replace
@@ -165,6 +167,27 @@ async def test_each_cni_runtime_has_its_own_notion_of_the_same_container(
         got.append((await runtime.call("ADD", config, container=container, args=args))["ips"])
         await runtime.call("DEL", config, container=container, args=args)
     assert (got[0] == got[1]) == same
+
+
+@pytest.mark.parametrize("sign", ["returned", "ran long"])
+async def test_podmans_one_off_containers_do_not_displace_a_stopped_one(nursery, tmp_path, sign):
+    world = World()
+    world.nursery = nursery
+    await made(world.hosts[0], subnet="10.1.0.0/29")
+    runtime = Runtime(world.hosts[0], tmp_path)
+
+    async def run(name, seconds=1):
+        call = partial(runtime.call, config=PODMAN, container=name, args=f"K8S_POD_NAME={name}")
+        ips = (await call("ADD"))["ips"]
+        world.time += seconds
+        await call("DEL")
+        world.time += COOLDOWN_S
+        return ips
+
+    if sign == "returned":
+        await run("db")
+    kept = await run("db", 1 if sign == "returned" else 3600)
+    assert kept not in [await run(f"job{number}") for number in range(8)]
 
 
 @pytest.mark.parametrize("heard", ["all", "no tombstone", "not reused"])
