@@ -13,6 +13,7 @@ import msgspec
 import trio
 
 from meshd.docker import engine
+from meshd.docker.datadir import Installation
 from meshd.docker.engine import ContainerFacts
 from meshd.state.readiness import Health
 
@@ -75,6 +76,7 @@ async def _describe(path: str, asked: Question) -> ContainerFacts | None:
     if len(listed) != 1:
         return None
     id_, root = listed[0].Id, asked.root or (await engine.get(path, "/info", _Info)).DockerRootDir
+    root = Installation(root).verified().DockerRootDir
     text = await trio.to_thread.run_sync(Path(root, "containers", id_, "config.v2.json").read_bytes)
     container = msgspec.json.decode(text, type=engine.Container)
     # Before the first start, a network is filed under the name or the id by which the user gave it.
