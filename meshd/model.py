@@ -473,6 +473,9 @@ class Isolation(Extensible, frozen=True, array_like=True, gc=False):
     # (policy/records.py).
     after: Annotated[tuple[tuple[Id16, U64], ...], msgspec.Meta(max_length=1024)] = ()
     proof: Proof = b""
+    # Denied packets are answered with an error. Earlier versions ignore this and drop them. It is not part of
+    # the record's id, so that those versions can still replace and remove the isolation.
+    reject: bool = False
 
 
 class ContainerRef(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -25,14 +25,15 @@ numbered *class* (classes.py). A peer is in several classes: one for its names a
 for its address range (``ranges``), one for its DNS names (``resolved``), and the class of all peers. For each
 class, the chain ``match`` looks up (bridge port, class, protocol, server's port).
 
-``deny``: counts the packet, and drops or refuses it. In audit mode the packet passes.
+``deny``: counts the packet and drops it. It returns in audit mode, with the priority PASSES, and if the
+packet is to be refused (refusal.py).
 """
 
 from string import Template
 
 from meshd.plan import barrier, names
 from meshd.plan.elements import SetSpec
-from meshd.policy import portroles, refusal, tracking
+from meshd.policy import masqueraded, portroles, refusal, tracking
 from meshd.policy.words import (
     ADDRESSES,
     BACK,
@@ -107,7 +108,7 @@ def _sets() -> dict[str, SetSpec]:
             f"denied{version}": _set(PORT, CLASS, address, PROTOCOL, NUMBER)._replace(**denied),  # type: ignore[arg-type]
             f"denied_portless{version}": _set(PORT, CLASS, address, PROTOCOL)._replace(**denied),  # type: ignore[arg-type]
         }
-    return sets | tracking.SETS | refusal.SETS | portroles.SETS | barrier.SETS
+    return sets | tracking.SETS | refusal.SETS | portroles.SETS | masqueraded.SETS | barrier.SETS
 
 
 SETS = _sets()
@@ -184,19 +185,25 @@ _WAY = """
 
 _FIRST = """
 	chain m_first_$here {
-		$cls set $passes
-		$device @m_isolated_$way jump m_ask_$request
-		$cls != $passes goto m_deny_$request
+		$device != @m_isolated_$way $cls set $passes return
+		[in] $masqueraded goto m_first_unmasked$v
+		[in] $from_host jump m_first_of_host$v
+		jump m_ask_$request
+		$cls != $passes jump m_deny_$request
+		$cls != $passes goto m_refuse_$here
 	}
 """
 
 _ROLE = """
 	chain m_$role {
 		$device != @m_isolated_$opened goto m_passed_$here
+		[opened=in] $masqueraded goto m_unmasked_$role
 		jump m_ask_$role
-		[opened=out] $cls != $passes $cls set $device . $peer map @m_lapsed$v jump m_match_$role
+		$cls $passes goto m_passed_$here
+		[opened=out] $cls set $device . $peer map @m_lapsed$v jump m_match_$role
 		$cls != $passes jump m_deny_$role
 		$cls $passes goto m_passed_$here
+		goto m_refuse_$here
 	}
 
 	chain m_ask_$role {
@@ -225,8 +232,7 @@ _ROLE = """
 		meta l4proto $ported update @m_denied$v { $device . $cls . $peer . meta l4proto . $server_port }
 		meta l4proto != $ported update @m_denied_portless$v { $device . $cls . $peer . meta l4proto }
 		$cls 0:$audited $cls set $passes return
-		$device @m_rejecting_$opened goto m_refuse_$here
-		drop
+		$device != @m_rejecting_$opened drop
 	}
 """
 
@@ -235,7 +241,7 @@ def _role(way: str, version: int, opened: str) -> str:
     """Return the chains that judge packets in the direction ``way``, of connections in ``opened``."""
     return render(
         _ROLE,
-        words(way, version, opened),
+        words(way, version, opened) | masqueraded.conditions(way, version),
         all=f"{ALL_PEERS[version]:x}",
         block=0x10000 - BLOCK_PORTS,
         echo="echo-request" if opened == way else "echo-reply",
@@ -246,7 +252,7 @@ def _role(way: str, version: int, opened: str) -> str:
 
 
 def _bridge_chains() -> str:
-    text = tracking.chains() + refusal.chains() + portroles.chains()
+    text = tracking.chains() + refusal.chains() + portroles.chains() + masqueraded.chains()
     text += _HOOKS.substitute(
         vxlans=names.VXLAN,
         veths=names.VETH,
@@ -259,9 +265,9 @@ def _bridge_chains() -> str:
     for way in BACK:
         text += render(_WAY, words(way, 4), udp4=words(way, 4)["flow"])
         for version in VERSIONS:
-            text += render(_FIRST, words(way, version))
+            text += render(_FIRST, words(way, version) | masqueraded.conditions(way, version))
             text += "".join(_role(way, version, opened) for opened in BACK)
     return text
 
 
-CHAINS = {FAMILY: _bridge_chains(), "inet": refusal.INET_CHAINS}
+CHAINS = {FAMILY: _bridge_chains(), "inet": refusal.INET_CHAINS + masqueraded.INET_CHAINS}

@@ -147,6 +147,16 @@ class Policy:
         )
         return max(modes, default=Mode.OPEN)
 
+    def rejects(self, peer: Peer, direction: str) -> bool:
+        """Return whether an endpoint's denied packets are answered with an error instead of being dropped.
+
+        That is never so while its labels are awaited, so that a call which they will allow is tried again.
+        """
+        return (peer.role is Role.ENDPOINT and not peer.pending) and any(
+            each.reject and each.egress == (direction == EGRESS) and matches(self._isolated[id_], peer)
+            for id_, each in self.isolations.items()
+        )
+
     def permits_from(self, source: Selector) -> Set[Permit]:
         """Return the permits (expanded rules) that have this source selector."""
         return self._from.get(source, frozenset())

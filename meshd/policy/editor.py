@@ -35,13 +35,15 @@ class Editor:
         self.lock = trio.Lock()
         """Serialises policy changes: held from a change's validation until all hosts confirm the change."""
 
-    async def isolate(self, network: str, select: str, *, ingress: bool, egress: bool, audit: bool) -> Edited:
-        """Isolate endpoints, or switch audit mode. Raises BadRequest, NotFound, Conflict, Unavailable."""
+    async def isolate(
+        self, network: str, select: str, *, ingress: bool, egress: bool, audit: bool, reject: bool = False
+    ) -> Edited:
+        """Isolate endpoints, or switch the mode. Raises BadRequest, NotFound, Conflict, Unavailable."""
         async with self.lock:
             item = networks.resolve(self._cluster, network)
             facts, policy = networks.facts(item), self._policies.of(item.id)
             wanted = requests.isolations_of(
-                item.id, select, policy.services, ingress=ingress, egress=egress, audit=audit
+                item.id, select, policy.services, ingress=ingress, egress=egress, audit=audit, reject=reject
             )
             new = tuple(each for each in wanted if not self._is_live(each, local=networks.is_local(item)))
             replaced = tuple(
@@ -49,7 +51,8 @@ class Editor:
                 for other in map(requests.other_mode, wanted)
                 if records.id_of(other) in policy.isolations
             )
-            requests.check_counts(facts.name, 0, len(policy.isolations) + len(new) - len(replaced))
+            ids = policy.isolations.keys() | map(records.id_of, new)
+            requests.check_counts(facts.name, 0, len(ids) - len(replaced))
             if new:
                 await enforceable.check_isolation(self._cluster, item.id, facts)
             warnings = await self._take(item, Step(add=new), Step(remove=replaced))
@@ -126,4 +129,5 @@ class Editor:
         return self._cluster.store.get(records.kind_of(entry, local=local), records.id_of(entry))
 
     def _is_live(self, entry: Entry, *, local: bool) -> bool:
-        return (item := self._stored(entry, local=local)) is not None and not item.dead
+        item = self._stored(entry, local=local)
+        return item is not None and not item.dead and records.is_same(entry, item.body)

@@ -140,8 +140,9 @@ def _hooks(cluster: Cluster) -> Hooks:
             tables.endpoint_changed(change.key.id, network)
         if isinstance(former := change.former, Endpoint):
             now = change.body
-            kept = now.ips if isinstance(now, Endpoint) and now.created_ms == former.created_ms else ()
-            tracker.address_released({*former.ips} - {*kept})
+            if not isinstance(now, Endpoint) or now.created_ms != former.created_ms:
+                port = names.veth(change.key.id) if former.host == cluster.me else ""
+                tracker.endpoint_ended({*former.ips}, port)
 
     def attachment_changed(change: Change) -> None:
         tables.endpoint_changed(change.key.id, None)

@@ -41,9 +41,11 @@ _AROUND = Template("""
 		meta mark set meta mark | $judged
 	}
 """)
-# Those rules accept health checks and DNS without resetting the priority.
+# A high priority numbers a caller (masqueraded.py). Only the current rules set that, and they mark packets.
+# The earlier rules accept health checks and DNS without resetting the priority.
 _ENTER = Template("""
 	chain m_enter {
+		meta priority > 0:ffff accept
 		meta mark set meta mark | $entered
 		meta priority $health accept
 		udp dport 53 ip daddr @m_resolvers4 accept

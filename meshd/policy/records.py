@@ -104,7 +104,7 @@ class Policies:
             else:
                 items[id_] = item
             policy, now = self._policy(body.network), _in_force(items)
-            changed = now.keys() != policy.isolations.keys()
+            changed = _rejecting(now) != _rejecting(policy.isolations)
             policy.set_isolations(now)
             self._notify(Update(body.network, isolations=changed))
 
@@ -123,6 +123,15 @@ class Policies:
         if update != Update(update.network):
             for listener in self.listeners:
                 listener(update)
+
+
+def _rejecting(isolations: Mapping[bytes, Isolation]) -> dict[bytes, bool]:
+    return {id_: each.reject for id_, each in isolations.items()}
+
+
+def is_same(one: Entry, other: object) -> bool:
+    """Return whether ``other``, the body of a record with the id of ``one``, has the same options."""
+    return other is not None and getattr(one, "reject", False) == getattr(other, "reject", False)
 
 
 def _in_force(items: Mapping[bytes, Item]) -> dict[bytes, Isolation]:

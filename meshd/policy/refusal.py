@@ -5,9 +5,9 @@ They serve ``isolate --reject``, and reset connections whose opener is unknown. 
 packet is changed until no socket can receive it, and handed to a kernel that then refuses it.
 
 ``refuse_in``: the endpoint's own kernel answers, so the answer takes the path of any reply, through NAT and
-tunnels. A TCP segment is sent to port 0, and ``restore_port`` puts the real port into the reset. A datagram
-gets an unassigned protocol number, and ``restore_protocol`` turns the resulting error into "port
-unreachable". The constants there leave the ICMP checksum as it is.
+tunnels. The packet is sent to port 0. ``restore_port`` puts the real port into the reset, and
+``restore_quoted_port`` into the ICMP error. The latter also writes the port's complement into an unused
+field, so that the ICMP checksum stays right.
 
 ``refuse_out``, ``to_host``: the host answers. The frame is readdressed to the gateway, and the inet table
 translates it to port 0 of the name server's address, which even an internal network reaches. That happens in
@@ -34,7 +34,7 @@ from meshd.policy.words import (
 
 ZONE = 7954
 _PENDING_S, _PENDING_MAX = 1, 1 << 18  # while a set of refused packets is full, further ones are dropped
-_UNASSIGNED = 253  # an IP protocol number that RFC 3692 reserves for experiments
+_HEADER_BITS, _ICMP_BITS = {4: 160, 6: 320}, 64
 
 SETS = {
     "rejecting_in": SetSpec(FAMILY, (PORT,)),
@@ -42,44 +42,46 @@ SETS = {
     "gateways": SetSpec(FAMILY, (PORT,), ("ether_addr",)),  # an isolated bridge port -> its gateway's MAC
 }
 
-_IN = """
-	chain m_refuse_$here {
-		meta pkttype { broadcast, multicast } drop
-		[4] ip frag-off & 0x2000 != 0 drop
-		[6] ip6 nexthdr != { tcp, udp } drop
-		tcp flags & rst == 0 update @m_refused_$here { $flow } $cls set $caller \
-delete @m_refused_ports { $cls : tcp dport } add @m_refused_ports { $cls : tcp dport } \
-tcp dport set 0 $cls set $passes accept
-		meta l4proto != udp drop
-		jump m_quotable_$here
-		[4] ip protocol set $unassigned $cls set $passes accept
-		[6] ip6 nexthdr set $unassigned $cls set $passes accept
-		drop
-	}
-"""
-
-_OUT = """
-	chain m_refuse_$here {
+_REFUSABLE = """
+	chain m_refusable_$here {
 		meta pkttype { broadcast, multicast } drop
 		[4] ip frag-off & 0x2000 != 0 drop
 		[6] ip6 nexthdr != { tcp, udp } drop
 		meta l4proto != { tcp, udp } drop
 		tcp flags & rst == rst drop
 		meta l4proto tcp update @m_refused_$here { $flow }
-		jump m_quotable_$here
+		goto m_quotable_$here
+	}
+"""
+
+_IN = """
+	chain m_refuse_$here {
+		jump m_refusable_$here
+		$cls set $caller
+		meta l4proto tcp delete @m_refused_tcp { $cls : tcp dport } add @m_refused_tcp { $cls : tcp dport } \
+tcp dport set 0 $cls set $passes accept
+		meta l4proto udp delete @m_refused_udp { $cls : $raw_dport } \
+add @m_refused_udp { $cls : $raw_dport } udp dport set 0 $cls set $passes accept
+		drop
+	}
+"""
+
+_OUT = """
+	chain m_refuse_$here {
+		jump m_refusable_$here
 		$cls set $refused
 	}
 
 	chain m_restore_port$v {
-		$cls set $caller tcp sport set $cls map @m_refused_ports
+		$cls set $caller tcp sport set $cls map @m_refused_tcp
 		$cls set $passes
 	}
 
-	chain m_restore_protocol$v {
-		[4] @th,136,8 $unassigned @th,0,16 0x0302 @th,48,16 0 \
-@th,0,16 set 0x0303 @th,136,8 set 17 @th,48,16 set 0x00eb
-		[6] @th,112,8 $unassigned @th,0,16 0x0401 @th,48,16 6 \
-@th,0,16 set 0x0104 @th,112,8 set 17 @th,48,16 set 0xef03
+	chain m_restore_quoted_port$v {
+		$quoted_dport != 0 return
+		$cls set $quoted_caller $quoted_dport set $cls map @m_refused_udp \
+@th,48,16 set $quoted_dport ^ 0xffff
+		$cls set $passes
 	}
 """
 
@@ -120,12 +122,20 @@ INET_CHAINS = f"""
 
 def chains() -> str:
     """Return the chains of the bridge table, and the sets that only they use."""
-    text = learned_set("refused_ports", f"type {CLASS} : {NUMBER}", _PENDING_S, _PENDING_MAX, "map")
+    # The quoted port is a plain integer to nft, so the map for UDP must be filled from an untyped field too.
+    text = learned_set("refused_tcp", f"type {CLASS} : {NUMBER}", _PENDING_S, _PENDING_MAX, "map")
+    text += learned_set("refused_udp", "typeof meta priority : @th,240,16", _PENDING_S, _PENDING_MAX, "map")
     for way in BACK:
         for version in VERSIONS:
             said, key = words(way, version), f"type {PORT} . {ADDRESSES[version]} . {NUMBER} . {NUMBER}"
             # nft 1.0.6 cannot add to a map whose key has several fields, so the key is their hash.
-            caller = f"jhash {said['device']} . {said['peer']} . {said['peer_port']} mod 4294967295 seed 0x1"
+            caller = f"jhash {said['device']} . {said['peer']} . %s mod 4294967295 seed 0x1"
+            said |= {
+                "caller": caller % said["peer_port"],
+                "quoted_caller": caller % f"@th,{_ICMP_BITS + _HEADER_BITS[version]},16",
+                "raw_dport": f"@nh,{_HEADER_BITS[version] + 16},16",
+                "quoted_dport": f"@th,{_ICMP_BITS + _HEADER_BITS[version] + 16},16",
+            }
             text += learned_set(f"refused_{way}{version}", key, _PENDING_S, _PENDING_MAX)
-            text += render({IN: _IN, OUT: _OUT}[way], said, caller=caller, unassigned=_UNASSIGNED)
+            text += render(_REFUSABLE + {IN: _IN, OUT: _OUT}[way], said)
     return text + _TO_HOST

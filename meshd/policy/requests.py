@@ -65,12 +65,17 @@ def isolations_of(
     ingress: bool,
     egress: bool,
     audit: bool,
+    reject: bool = False,
 ) -> list[Isolation]:
     """Validate an isolation and return one record body per selector and direction. Raises BadRequest.
 
     If ``select`` names a service, the selector of its backends is isolated too. The backends then stay
     isolated if the service is changed or removed.
     """
+    if audit and reject:
+        raise BadRequest(
+            "an isolation cannot both audit and reject", "audit first, and then switch to reject"
+        )
     selector = parse_selector(select)
     if selector.form not in ISOLATABLE:
         raise BadRequest(f"{selector} cannot be isolated", "select endpoints by name, service, labels or *")
@@ -79,7 +84,11 @@ def isolations_of(
         selectors.append(services[selector.value].backends)
     directions = [False] * (ingress or not egress) + [True] * egress
     texts = dict.fromkeys(map(_isolated_text, selectors))
-    return [Isolation(network, text, direction, audit) for text in texts for direction in directions]
+    return [
+        Isolation(network, text, direction, audit, reject=reject)
+        for text in texts
+        for direction in directions
+    ]
 
 
 def _isolated_text(selector: Selector) -> str:
@@ -93,7 +102,7 @@ def _isolated_text(selector: Selector) -> str:
 
 def other_mode(isolation: Isolation) -> Isolation:
     """Return a copy of an isolation with audit mode toggled. Adding an isolation removes this counterpart."""
-    return msgspec.structs.replace(isolation, audit=not isolation.audit)
+    return msgspec.structs.replace(isolation, audit=not isolation.audit, reject=False)
 
 
 def check_enforceable(network: Network) -> None:
@@ -153,7 +162,7 @@ def described(entry: Entry) -> str:
             else f"{source} to {destination}{but}"
         )
         return f"from {ends}, {' '.join(entry.ports) or 'all traffic'}"
-    return f"{entry.selector}, {direction_of(entry)}{', audit' if entry.audit else ''}"
+    return f"{entry.selector}, {direction_of(entry)}{', audit' * entry.audit}{', reject' * entry.reject}"
 
 
 def allow_command(network: str, source: str, destination: str, ports: Iterable[str]) -> str:

@@ -34,6 +34,7 @@ class IsolateRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     ingress: bool = False
     egress: bool = False
     audit: bool = False
+    reject: bool = False
 
 
 class AllowRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True, rename=FROM_TO):
@@ -50,7 +51,7 @@ class AllowRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True, rena
 
 
 class PolicyEntry(msgspec.Struct, frozen=True, rename=FROM_TO):
-    """An isolation or a rule. Only isolations have ``select``, ``direction`` and ``audit``."""
+    """An isolation or a rule. Only isolations have ``select``, ``direction``, ``audit`` and ``reject``."""
 
     id: str
     network: str
@@ -62,6 +63,7 @@ class PolicyEntry(msgspec.Struct, frozen=True, rename=FROM_TO):
     destination: str | None = None
     ports: list[str] | None = None
     exceptions: list[str] | None = None
+    reject: bool | None = None
 
 
 class PolicyChange(msgspec.Struct, frozen=True):
@@ -96,7 +98,13 @@ def _show(cluster: Cluster, entry: Entry) -> PolicyEntry:
             exceptions=[*exceptions],
         )
     return PolicyEntry(
-        id_, network, "isolation", entry.selector, "egress" if entry.egress else "ingress", entry.audit
+        id_,
+        network,
+        "isolation",
+        entry.selector,
+        "egress" if entry.egress else "ingress",
+        entry.audit,
+        reject=entry.reject,
     )
 
 
@@ -126,7 +134,12 @@ async def _list_policy(call: Call) -> list[PolicyEntry]:
 async def _isolate_endpoints(call: Call, body: IsolateRequest) -> Made[PolicyChange]:
     """Isolate endpoints, so that only rules let their traffic pass."""
     edited = await call.cluster.part(Editor).isolate(
-        body.network, body.select, ingress=body.ingress, egress=body.egress, audit=body.audit
+        body.network,
+        body.select,
+        ingress=body.ingress,
+        egress=body.egress,
+        audit=body.audit,
+        reject=body.reject,
     )
     return _made(call.cluster, edited)
 

@@ -4,13 +4,14 @@ import contextlib
 import ipaddress
 import itertools
 import sys
-from collections.abc import Callable, Iterable, Iterator, Mapping, Set
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Set
 from typing import NamedTuple
 
 from meshd.model import Attachment, Endpoint, EndpointId, HostId, Network, NetworkId
 from meshd.plan import names
 from meshd.plan.elements import Element, Elements, Usage, key_fields
 from meshd.plan.rulesets import Ruleset
+from meshd.policy import masqueraded
 from meshd.policy.chains import CHAINS, IN, OUT, OUTCOMES, SETS
 from meshd.policy.classes import ClassNumbers, Index, NetworkElements, Side, version_of
 from meshd.policy.decide import EGRESS, INGRESS, Mode
@@ -33,7 +34,7 @@ class Port(NamedTuple):
 
 
 class PolicyTables(Ruleset):
-    """The nftables tables ``meshd_policy``, which exist while this host has an endpoint on a bridge.
+    """The nftables tables ``meshd_policy``, which this host's first endpoint on a bridge brings with it.
 
     The constructor takes the cluster's lookup tables themselves, not copies. Reported changes are collected,
     and become nftables set elements just before the next kernel write. So a burst of records costs one
@@ -59,7 +60,7 @@ class PolicyTables(Ruleset):
         self.unadopted: Callable[[], Mapping[str, NetworkId]] = dict
         """Returns the bridge ports that run on a network of which no host has a record."""
         self.tracked = False
-        """Whether the rules track connections, which they do while any endpoint has a bridge port."""
+        """Whether an endpoint has had a bridge port. The tables then stay, as they are slow to create."""
         self.restore: Callable[[Callable[[str], Elements], set[str]], Elements] = lambda *_: {}
         """Returns the tracked connections that new tables start with (Connections.starting)."""
         self.lookups: Mapping[EndpointId, Lookups] = {}
@@ -76,6 +77,7 @@ class PolicyTables(Ruleset):
         # The nftables set elements of each network that has an isolated endpoint on this host.
         self._elements: dict[NetworkId, NetworkElements] = {}
         self._ports_on: Index[NetworkId, EndpointId] = Index()
+        self._callers: Index[NetworkId, EndpointId] = Index()
         self._stale_ports: set[EndpointId] = set()
         self._stale_isolations: set[NetworkId] = set()
         self._stale_networks: set[NetworkId] = set()
@@ -99,7 +101,7 @@ class PolicyTables(Ruleset):
             self._put_peer(network, id_, endpoint if endpoint and endpoint.network == network else None)
             self._flush_soon(network)
         local = endpoint is not None and endpoint.host == self._me
-        if self.tracked != self._has_ports():
+        if not self.tracked and (local or id_ in self._attachments):
             self.defer(self._put_tracking)
         if id_ in self.ports or (local and endpoint and self._policies.of(endpoint.network).isolations):
             self._stale_ports.add(id_)
@@ -165,12 +167,9 @@ class PolicyTables(Ruleset):
                 if network in self.recorded or network not in self._networks:
                     del self.lost[network]
 
-    def _has_ports(self) -> bool:
-        attachments = itertools.chain((each for _, each in self._coming.values()), self._attachments.values())
-        return any(each.host_if.startswith(names.VETH) for each in attachments)
-
     def _put_tracking(self) -> None:
-        self.tracked = self._has_ports()
+        attachments = itertools.chain((each for _, each in self._coming.values()), self._attachments.values())
+        self.tracked |= any(each.host_if.startswith(names.VETH) for each in attachments)
         self.put("tracking", {self.key("tracking", 1): b""} if self.tracked else {})
 
     def _running(self) -> dict[str, NetworkId]:
@@ -182,7 +181,9 @@ class PolicyTables(Ruleset):
         """Return whether an nftables set element found at start-up is part of ``network``'s lost policy."""
         if port := port_of(element):
             return port in self.lost[network]
-        if element.set in ("macs", "tracking") or element.set.startswith(("resolvers", "checkers")):
+        if element.set in ("macs", "tracking") or element.set.startswith(
+            ("resolvers", "checkers", "callers")
+        ):
             return True
         ip = ipaddress.ip_address(key_fields(element, SETS)[0])
 
@@ -238,6 +239,8 @@ class PolicyTables(Ruleset):
                 self._elements[network].flush()
             else:
                 self._elements.pop(network).clear()
+                for id_ in [*self._callers[network]]:
+                    self._put_caller(network, id_, ())
         resolvers = (*names.NAME_SERVERS, *self._resolvers) if self._elements else ()
         if resolvers != self._put_resolvers:
             self._put_resolvers = resolvers
@@ -304,7 +307,10 @@ class PolicyTables(Ruleset):
         if enforced:
             wanted.append(self.key("macs", endpoint.mac))
             wanted += (self.key(f"addresses{version_of(ip)}", ip) for ip in endpoint.ips)
+        rejecting = (way for way in enforced if policy.rejects(endpoint_peer(endpoint), DIRECTIONS[way]))
+        wanted += (self.key(f"rejecting_{way}", name) for way in rejecting)
         if isolated:
+            wanted += (self.key(f"callees{version_of(ip)}", ip) for ip in endpoint.ips)
             wanted += (self.key(f"selves{version_of(ip)}", name, ip) for ip in endpoint.ips)
         gateway = {self.key("gateways", name): names.gateway_mac(endpoint.network)} if enforced else {}
         self.leaving.discard(name)
@@ -328,6 +334,16 @@ class PolicyTables(Ruleset):
     def _put_peer(self, network: NetworkId, id_: EndpointId, endpoint: Endpoint | None) -> None:
         peers = [endpoint_peer(endpoint, ip) for ip in endpoint.ips] if endpoint else []
         self._elements[network].put_peer(id_, peers)
+        callers = endpoint.ips if endpoint and endpoint.host == self._me else ()
+        self._put_caller(network, id_, callers)
+
+    def _put_caller(self, network: NetworkId, id_: EndpointId, ips: Sequence[bytes]) -> None:
+        """Let the rules recognise a local endpoint's calls to published ports, which are masqueraded."""
+        if ips:
+            self._callers.add([network], id_)
+        elif id_ in self._callers[network]:
+            self._callers.remove([network], id_)
+        self.put(("caller", network, id_), masqueraded.elements(self, ips))
 
     def _put_service(self, network: NetworkId, name: str) -> None:
         if (service := self._policies.of(network).services.get(name)) is None:

@@ -1,21 +1,21 @@
 """Looks after the tracked connections: keeps their copy current, and deletes unwanted entries."""
 
 import time
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Container, Iterable, Iterator, Mapping
 
 import structlog
 import trio
 
 from meshd.errors import KernelError
-from meshd.plan.elements import Element, Usage, key_fields
+from meshd.plan.elements import IFNAME_BYTES, Element, Usage, key_fields
 from meshd.policy import connections
 from meshd.policy.chains import SETS
 from meshd.policy.connections import Connections
 from meshd.policy.portroles import ROLE_SETS
 from meshd.policy.tables import PolicyTables, port_of
-from meshd.policy.tracking import HALF_CLOSED, LASTING_MAX
-from meshd.policy.words import IN, OUT
+from meshd.policy.tracking import HALF_CLOSED, IDLE_S, LASTING, LASTING_MAX
+from meshd.policy.words import OUT
 from meshd.runtime.reconcile import Reconciler
 
 log = structlog.get_logger()
@@ -24,10 +24,12 @@ LISTEN_S = 5.0
 DUMP_S = 60.0
 DUMP_SHARE = 0.02  # dumps take at most this share of the time, however large the sets are
 PRUNE_S = 600.0  # how often the entries of deleted bridge ports are deleted
+HALF_CLOSED_S = 6 * 3600  # how long a half-closed TCP connection may be idle
 CROWDED = LASTING_MAX // 2  # a set with more entries is cut back, at the expense of its largest users
 _ENTRY_BYTES = 50  # the least that an entry takes in a dump
 
 _OPENED_FLOWS = tuple(f"{name}_{OUT}{version}" for name in ("flows", "others") for version in (4, 6))
+_PORT_HISTORY = ("unsure", "legacy")
 
 
 class Tracker:
@@ -42,14 +44,14 @@ class Tracker:
         self._dump_at = 0.0
         self._prune_at = 0.0
 
-    def address_released(self, ips: set[bytes]) -> None:
-        """End the flows that isolated endpoints have opened to these addresses, which may get a new owner.
+    def endpoint_ended(self, ips: set[bytes], port: str = "") -> None:
+        """End the flows that were opened to these addresses or from this bridge port, for their next owner.
 
-        That owner's datagrams would otherwise pass as replies. TCP needs no such step, because a segment
-        cannot open a connection without a SYN.
+        Datagrams would otherwise pass as replies to its predecessor's. TCP needs no such step, because a
+        segment cannot open a connection without a SYN.
         """
-        if ips and self._tables.ports:
-            self._released.update(ips)
+        if self._tables.ports:
+            self._released.update(ips, [port.encode().ljust(IFNAME_BYTES, b"\0")] if port else [])
             self._wake.set()
 
     async def run(self) -> None:
@@ -71,7 +73,7 @@ class Tracker:
     async def _step(self) -> None:
         released, self._released = self._released, set()
         if released:
-            await self._delete(await trio.to_thread.run_sync(self._flows_to, released))
+            await self._delete(await trio.to_thread.run_sync(self._flows_of, released))
         if not self._tables.tracked:
             return
         now = trio.current_time()
@@ -85,13 +87,14 @@ class Tracker:
             self._prune_at = now + PRUNE_S
             await self._delete(await trio.to_thread.run_sync(self._unwanted, dump, abandon_on_cancel=True))
 
-    def _flows_to(self, ips: set[bytes]) -> list[Element]:
-        dump = self._copy.dump(_OPENED_FLOWS)
-        likely = {name: [c for c in chunks if any(ip in c for ip in ips)] for name, chunks in dump.items()}
-        return [each for each, _ in connections.entries(likely) if key_fields(each, SETS)[1] in ips]
+    def _flows_of(self, ends: set[bytes]) -> list[Element]:
+        """Return the entries with one of these packed addresses or names of bridge ports."""
+        dump = self._copy.dump([*_OPENED_FLOWS, *_PORT_HISTORY])
+        likely = {name: [c for c in chunks if any(end in c for end in ends)] for name, chunks in dump.items()}
+        return [each for each, _ in connections.entries(likely) if ends & {*key_fields(each, SETS)[:2]}]
 
     def _unwanted(self, dump: Mapping[str, list[bytes]]) -> list[Element]:
-        more = self._copy.dump([*HALF_CLOSED, *ROLE_SETS, "unsure", "legacy"])
+        more = self._copy.dump([*HALF_CLOSED, *ROLE_SETS, *_PORT_HISTORY])
         return [*unwanted(dict(connections.entries({**dump, **more})), connections.bridge_ports().values())]
 
     async def _delete(self, entries: list[Element]) -> None:
@@ -104,21 +107,36 @@ def unwanted(
 ) -> Iterator[Element]:
     """Yield the entries of deleted bridge ports, and those that must go to leave ``most`` in each set.
 
-    The openers with the most entries lose theirs: first the half-closed ones, then those idle longest.
+    Half-closed connections go after HALF_CLOSED_S: they are what a peer leaves behind when it vanishes. In a
+    crowded set, only the bridge ports with the most entries lose any.
     """
     existing = {*ports}
-    by_set: dict[str, dict[bytes, list[Element]]] = defaultdict(lambda: defaultdict(list))
-    for entry in entries:
+    by_set: dict[str, dict[str, list[Element]]] = defaultdict(lambda: defaultdict(list))
+    for entry, usage in entries.items():
         if port_of(entry) not in existing:
             yield entry
-        elif len(fields := key_fields(entry, SETS)) > 2 and entry.set not in HALF_CLOSED:
-            by_set[entry.set][fields[1] if entry.set[:-1].endswith(IN) else fields[0]].append(entry)
-    for by_opener in by_set.values():
-        share = _share([*map(len, by_opener.values())], most)
-        for own in (each for each in by_opener.values() if len(each) > share):
-            own.sort(key=lambda each: (not _halves(each, entries), entries[each].expires_s))
-            for entry in own[: len(own) - share]:
+        elif usage.expires_s < IDLE_S - HALF_CLOSED_S and (halves := _halves(entry, entries)):
+            yield from (entry, *halves)
+        elif entry.set in LASTING:
+            by_set[entry.set][port_of(entry)].append(entry)
+    for by_port in by_set.values():
+        share = _share([*map(len, by_port.values())], most)
+        for own in (each for each in by_port.values() if len(each) > share):
+            for entry in _least_needed(own, entries, share // 2)[: len(own) - share]:
                 yield from (entry, *_halves(entry, entries))
+
+
+def _least_needed(own: list[Element], entries: Mapping[Element, Usage], per_peer: int) -> list[Element]:
+    """Sort one port's entries: those beyond a peer's ``per_peer`` first, then half-closed, then idle ones."""
+    ranked = sorted(own, key=lambda each: (not _halves(each, entries), entries[each].expires_s))
+    left = Counter(key_fields(each, SETS)[1] for each in own)
+    excess: list[Element] = []
+    others: list[Element] = []
+    for entry in ranked:
+        peer = key_fields(entry, SETS)[1]
+        left[peer] -= 1
+        (excess if left[peer] >= per_peer else others).append(entry)
+    return excess + others
 
 
 def _halves(entry: Element, entries: Container[Element]) -> list[Element]:

@@ -16,6 +16,8 @@ the opener's next segment restores the entry.
 ``udp``, ``sctp``, ``portless``: the first packet that is allowed opens a flow. Denied packets keep an
 existing flow alive too, or a server that goes on sending would become its opener.
 
+``multicast``: a packet to a group opens no flow and answers none.
+
 ``remember``, ``charge``: every entry is charged to a rate limit of its opener, which bounds the entries that
 one container can create. A flow beyond the limit for lasting entries gets a brief one.
 
@@ -58,6 +60,9 @@ BRIEF_MAX = 1 << 20
 # create twice as many. Even that fills only about half of a set before the first entries expire.
 LASTING_RATE = (600, 30_000)
 BRIEF_RATE = (20_000, 40_000)
+# The same for established TCP connections. These do not expire soon, so the limit only gives the daemon the
+# time to cut back a set that fills (tracker.py).
+OPEN_RATE = (4_000, 30_000)
 
 LOG_GROUP = 7953
 """The NFLOG group to which the rules report the entries that they add to and delete from LASTING."""
@@ -100,6 +105,7 @@ _PACKET = """
 		[4] ip frag-off & 0x1fff != 0 goto m_fragment_$here
 		[6] frag frag-off != 0 goto m_fragment_$here
 		meta l4proto tcp goto m_tcp_$here
+		ether daddr & 01:00:00:00:00:00 == 01:00:00:00:00:00 goto m_multicast_$here
 		meta l4proto udp goto m_udp_$here
 		meta l4proto sctp goto m_sctp_$here
 		[4] ip protocol igmp return
@@ -109,6 +115,12 @@ _PACKET = """
 		$icmp type echo-request goto m_new_portless_$here
 		meta l4proto $icmp goto m_$request
 		goto m_portless_$here
+	}
+
+	chain m_multicast_$here {
+		[4] ip protocol igmp return
+		[6] icmpv6 type $discovery return
+		goto m_$request
 	}
 
 	chain m_pong_$here {
@@ -154,7 +166,13 @@ _PACKET = """
 	}
 
 	chain m_establish_$here {
+		[in] update @m_open_rates$v { $peer limit rate over $open_rate } goto m_postpone_$here
+		update @m_open_rates_$way { $device limit rate over $open_total } goto m_postpone_$here
 		add @m_open_$way$v { $flow } delete @m_brief_$way$v { $any_flow } $log_open return
+		goto m_postpone_$here
+	}
+
+	chain m_postpone_$here {
 		update @m_brief_$way$v { $any_flow }
 		$device @m_watched jump m_overflow
 	}
@@ -176,7 +194,7 @@ _PACKET = """
 		$device @m_enforced_$way jump m_ask_$request
 		$cls $passes $device @m_enforced_$back jump m_ask_$reply
 		$cls $passes goto m_passed_$here
-		[in] oifname != @m_unsure drop
+		$device != @m_unsure drop
 		goto m_refuse_$here
 	}
 
@@ -212,7 +230,7 @@ _PACKET = """
 	}
 
 	chain m_error_$here {
-		[out] jump m_restore_protocol$v
+		[out] $icmp type destination-unreachable jump m_restore_quoted_port$v
 		$device != @m_enforced_$way goto m_passed_$here
 		$device . $quoted_peer . $quoted_ports @m_passed_$back$v return
 		[6] @th,112,8 44 $device . $quoted_peer . @th,448,32 @m_passed_$back$v return
@@ -258,6 +276,8 @@ _DNS = """\
 """
 
 _OWN_DATAGRAMS = """\
+		[in] oifname != @m_watched oifname . $peer . $peer_port . $own_port @m_flows_in$v return
+		[out] iifname != @m_watched $own_call @m_flows_in$v return
 		[in] oifname . $peer @m_selves$v oifname . $peer . $peer_port . $own_port @m_flows_in$v \
 goto m_passed_$here
 		[out] $peer @m_services$v $own_call @m_flows_in$v goto m_$reply
@@ -337,6 +357,8 @@ def _direction(way: str, version: int) -> str:
         "brief_total": _rate(BRIEF_RATE, 2 if way == IN else 1),
         "lasting_rate": _rate(LASTING_RATE),
         "lasting_total": _rate(LASTING_RATE, 2 if way == IN else 1),
+        "open_rate": _rate(OPEN_RATE),
+        "open_total": _rate(OPEN_RATE, 2 if way == IN else 1),
         "log_open": _log("+", f"open_{way}{version}", way),
         "log_end_way": _log("-", f"open_{way}{version}", way),
     }
@@ -364,7 +386,7 @@ def chains() -> str:
     openers = {"4": ADDRESSES[4], "6": ADDRESSES[6], f"_{IN}": PORT, f"_{OUT}": PORT}
     text = "".join(
         learned_set(f"{name}_rates{suffix}", f"type {key}", 60, 65535)
-        for name in ("brief", "lasting")
+        for name in ("brief", "lasting", "open")
         for suffix, key in openers.items()
     )
     return text + "".join(_direction(way, version) for way in BACK for version in VERSIONS)

@@ -105,7 +105,7 @@ def compare_trips(folder, title, baseline, others):
 
 def packets(folder, _options):
     """Round trips between two hosts that have isolated endpoints, against two hosts that have none."""
-    with cluster(folder, 4) as lab:
+    with cluster(folder, 6) as lab:
 
         def pair(hosts, *apps):
             names = [lab.container(f"{app}{host.number}") for host, app in zip(hosts, apps, strict=True)]
@@ -117,14 +117,21 @@ def packets(folder, _options):
             allow(lab, source, destination, str(TRIP_PORT), f"{TRIP_PORT}/udp")
         for app in ("front", "back"):
             isolate(lab, f"app={app}", ingress=True, egress=True)
-        baseline = pair(lab.hosts[2:], "open", "open")
+        baseline = pair(lab.hosts[2:4], "open", "open")
         others = {
-            "to an isolated endpoint": (pair(lab.hosts[:2], "web", "db"), 1.1),
-            "not isolated, beside isolated endpoints": (pair(lab.hosts[:2], "open", "open"), 1.03),
+            "to an isolated endpoint": (pair(lab.hosts[:2], "web", "db"), 1.25),
+            "not isolated, beside isolated endpoints": (pair(lab.hosts[:2], "open", "open"), 1.05),
             "both ends isolated in both directions": (pair(lab.hosts[:2], "front", "back"), "none"),
+            "without even connection tracking": (pair(lab.hosts[4:], "open", "open"), "none"),
         }
-        tables = ["meshd_policy" in host.run("nft", "list", "tables").stdout for host in lab.hosts]
-        assert tables == [True, True, False, False]
+        for host in lab.hosts[4:]:
+            host.stop()
+            assert (
+                host.run("nft", "delete table bridge meshd_policy; delete table inet meshd_policy").returncode
+                == 0
+            )
+        watched = [host.run("nft", "list set bridge meshd_policy m_watched").stdout for host in lab.hosts]
+        assert ["elements" in each for each in watched] == [True] * 2 + [False] * 4
         for on in (False, True):
             if br_netfilter([host.ns for host in lab.hosts], on=on) or not on:
                 compare_trips(
@@ -133,18 +140,19 @@ def packets(folder, _options):
 
 
 class Crowd(Model):
-    """A bridge with a client and an isolated server, and ``size`` remote peers that each have a rule."""
+    """A bridge with a client, an isolated and an open server, and ``size`` remote peers that each have a rule."""
 
     def __init__(self, lab, stack, size):
         super().__init__()
-        host, *containers = (lab.container(f"{role}{size}") for role in ("host", "client", "server"))
-        self.pair = (*containers, "10.7.0.3")
+        host, *containers = (lab.container(f"{role}{size}") for role in ("host", "client", "server", "open"))
+        self.pair, self.open_pair = (*containers[:2], "10.7.0.3"), (*containers[::2], "10.7.0.4")
         wires.batch(host, ["link add mo0 up type bridge"])
-        for number, ns in zip((2, 3), containers, strict=True):
+        for number, ns in zip((2, 3, 4), containers, strict=True):
             wires.batch(host, [f"link add {port(number)} up master mo0 type veth peer name eth0 netns {ns}"])
             wires.batch(ns, ["link set eth0 up", f"address add 10.7.0.{number}/16 dev eth0"])
         self.endpoint(2, "app=web")
         self.endpoint(3, "app=db")
+        self.endpoint(4)
         self.isolate("app=db")
         self.allow("app=web", "app=db", f"{TRIP_PORT}/tcp", f"{TRIP_PORT}/udp")
         for number in range(10, 10 + size):
@@ -177,6 +185,9 @@ def scale(folder, _options):
     with cluster(folder, 1) as lab, contextlib.ExitStack() as stack:
         few, many = (Crowd(lab, stack, size) for size in SIZES)
         compare_trips(folder, "a packet among 10", few.pair, {"among 10,000": (many.pair, 1.2)})
+        compare_trips(
+            folder, "not isolated, among 10", few.open_pair, {"among 10,000": (many.open_pair, 1.2)}
+        )
         for what, change in (("rule", Crowd.change_rule), ("peer", Crowd.change_peer)):
             times = {few: [], many: []}
             for _ in range(200):

@@ -79,8 +79,10 @@ class Model:
     def allow(self, source, destination, *ports):
         return self._write(records.written(Rule(NET, source, destination, ports), None, ME, local=False))
 
-    def isolate(self, selector="*", egress=False, audit=False):
-        return self._write(records.written(Isolation(NET, selector, egress, audit), None, ME, local=False))
+    def isolate(self, selector="*", egress=False, audit=False, reject=False):
+        return self._write(
+            records.written(Isolation(NET, selector, egress, audit, reject=reject), None, ME, local=False)
+        )
 
     def remove(self, id_):
         self._write(records.ended(self.items[id_], ME))

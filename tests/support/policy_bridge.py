@@ -8,6 +8,8 @@ import socket
 import struct
 from typing import NamedTuple
 
+import pytest
+
 from meshd.kernel.namespace import Namespace
 from meshd.model import text_mac
 from meshd.plan import names
@@ -185,7 +187,14 @@ class Site(Model):
         self.host.call(lambda: self.in_kernel.repair(deletions=True))
 
     def use_br_netfilter(self, on):
-        """Turn br_netfilter on or off, if the kernel has it."""
+        """Turn br_netfilter on or off. Skip the test if it cannot be turned on."""
+        if (
+            on
+            and self.host.run(
+                "sh", "-c", "test -d /proc/sys/net/bridge || modprobe br_netfilter", check=False
+            ).returncode
+        ):
+            pytest.skip("needs br_netfilter")
         settings = (f"net.bridge.bridge-nf-call-{each}={int(on)}" for each in ("iptables", "ip6tables"))
         self.host.run("sysctl", "-qew", *settings)
 

@@ -32,7 +32,8 @@ def _end(entry: Record, key: str, direction: str) -> object:
 def _action(entry: Record) -> str:
     if entry["kind"] == "rule":
         return "allow"
-    return f"{'audit' if entry['audit'] else 'isolate'} {entry['direction']}"
+    mode = "audit" if entry["audit"] else "reject" if entry.get("reject") else "isolate"
+    return f"{mode} {entry['direction']}"
 
 
 ENTRIES = Listing(
@@ -90,12 +91,17 @@ def policy() -> None:
 )
 @click.option("--egress", is_flag=True, help="Restrict the connections that they open.")
 @click.option("--audit", is_flag=True, help="Count what would be dropped, but drop nothing.")
+@click.option(
+    "--reject", is_flag=True, help="Fail denied TCP and UDP calls at once, instead of by a timeout."
+)
 @click.pass_obj
-def isolate(invocation: Invocation, /, select: str | None, **wanted: Any) -> None:
+def isolate(invocation: Invocation, /, select: str | None, reject: bool, **wanted: Any) -> None:
     """Drop the traffic of endpoints on NETWORK unless a rule allows it.
 
-    This also applies to endpoints that start later. To end audit mode, repeat the command without --audit.
+    This also applies to endpoints that start later. To end --audit or --reject, repeat the command without
+    that flag.
     """
+    wanted |= {"reject": True} if reject else {}  # a daemon of an earlier version refuses the key
     _add(invocation, "isolations", {**wanted, "select": select or "*"})
 
 

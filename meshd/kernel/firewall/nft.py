@@ -92,6 +92,9 @@ class Firewall:
         self.socket = socket or NftSocket(echoes)
         self._declared = re.compile(rf"^\s*(?:add\s+)?table\s+(\w+)\s+{table}(?=\s)", re.MULTILINE)
         self._text = ""
+        self._handles: list[
+            int
+        ] = []  # of our tables, as last listed; a table that is created anew has another
         # Returns further elements for the learned sets of new tables (Ruleset.starting).
         self.starting: Callable[[Callable[[str], Elements]], Elements] = lambda _: {}
         self.elements: Elements = {}  # a cache of the elements in our nftables sets
@@ -130,6 +133,7 @@ class Firewall:
         if not families:
             self._text, self.elements = "", {}
         else:
+            handles = self._handles
             listing, seal = self._listing(families)
             texts = {_hash(text): text for text in (self._text, candidate) if text}
             if (
@@ -141,6 +145,8 @@ class Firewall:
                 self._epoch = None
                 return UNKNOWN, {}
             self._text, self.elements = texts[seal[0]], held
+            if handles and handles != self._handles:  # a saved ruleset was loaded, with old learned elements
+                self._commit({}, self.starting(lambda _: {}))
         self._epoch = epoch  # from before the read, so that a change during the read causes another one
         return self._text, dict(self.elements)
 
@@ -289,6 +295,7 @@ class Firewall:
         """
         seal: tuple[str, str] | None = None
         kept: list[Any] = []
+        self._handles = []
         for family in families:
             output = self.socket.listing(family, self.table)
             try:
@@ -297,6 +304,7 @@ class Firewall:
                 return _hash(output), None  # unparsable, so these are not the tables that we created
             for item in items:
                 ((kind, value),) = item.items()
+                self._handles += [value["handle"]] if kind == "table" else []
                 match = _SEAL.match(value.get("name", "")) if kind == "chain" else None
                 if match and seal is None:
                     seal = (match[1], match[2])

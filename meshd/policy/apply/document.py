@@ -43,6 +43,7 @@ class Isolate(NamedTuple):
     ingress: bool
     egress: bool
     audit: bool
+    reject: bool
 
 
 class Expectation(NamedTuple):
@@ -153,12 +154,12 @@ def _services(services: Table) -> dict[str, spec.Settings]:
 
 
 def _isolate(table: Table) -> Isolate:
-    table.only("select", "ingress", "egress", "audit")
+    table.only("select", "ingress", "egress", "audit", "reject")
     ingress, egress = table.flag("ingress"), table.flag("egress")
     if "ingress" in table.values and not (ingress or egress):
         raise table.error("it isolates neither ingress nor egress", "set one to true, or delete the entry")
     select = str(_selector(table, "select")) if "select" in table.values else "*"
-    return Isolate(table.place, select, ingress, egress, table.flag("audit"))
+    return Isolate(table.place, select, ingress, egress, table.flag("audit"), table.flag("reject"))
 
 
 def _rules(table: Table, selectors: dict[Selector, Place]) -> list[Rule]:

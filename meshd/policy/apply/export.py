@@ -92,7 +92,12 @@ def _isolation(isolation: Isolation, policy: State) -> dict[str, object]:
     if service is not None and service.backends != Selector(Form.NAME, select):
         # Without the prefix "name:", `apply` would also isolate the backends of the service with this name.
         select = NAME_PREFIX + select
-    return {"select": select, "egress": isolation.egress, "audit": isolation.audit}
+    return {
+        "select": select,
+        "egress": isolation.egress,
+        "audit": isolation.audit,
+        "reject": isolation.reject,
+    }
 
 
 def _array(name: str, entries: list[dict[str, object]]) -> list[str]:

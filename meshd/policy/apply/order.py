@@ -61,7 +61,7 @@ def order(old: State, new: State) -> Order:
                 interim[id_] = rule
     before = (
         Step(add=missing(interim, old.rules)),
-        Step(add=missing(new.isolations, old.isolations)),
+        Step(add=to_write(new.isolations, old.isolations)),
         Step(remove=missing(old.isolations, new.isolations) + missing(old.rules, interim)),
     )
     return Order(before, (Step(add=missing(new.rules, interim)), Step(remove=missing(interim, new.rules))))
@@ -70,6 +70,11 @@ def order(old: State, new: State) -> Order:
 def missing(wanted: Mapping[bytes, Entry], there: Mapping[bytes, Entry]) -> tuple[Entry, ...]:
     """Return the rules or isolations of ``wanted`` whose ids are not in ``there``."""
     return tuple(entry for id_, entry in wanted.items() if id_ not in there)
+
+
+def to_write(wanted: Mapping[bytes, Entry], there: Mapping[bytes, Entry]) -> tuple[Entry, ...]:
+    """Return the rules or isolations of ``wanted`` that ``there`` lacks, or has with other options."""
+    return tuple(entry for id_, entry in wanted.items() if not records.is_same(entry, there.get(id_)))
 
 
 def _spelled_out(rule: Rule, services: Mapping[str, Served]) -> Iterable[Rule]:

@@ -12,7 +12,7 @@ from meshd.networks.update import NetworkUpdate
 from meshd.plan import recovered
 from meshd.policy import records, requests, spelling
 from meshd.policy.apply.document import Document, Section
-from meshd.policy.apply.order import State, missing
+from meshd.policy.apply.order import State, missing, to_write
 from meshd.policy.apply.tables import Source
 from meshd.policy.served import served
 from meshd.services import spec
@@ -77,8 +77,9 @@ class Target(NamedTuple):
             elif before != after:
                 action: Literal["add", "change"] = "add" if before is None else "change"
                 yield Difference(action, "service", f"{name}/{service}", _settings_text(before, after))
-        for entry in missing(new.isolations, old.isolations) + missing(new.rules, old.rules):
-            yield Difference("add", _kind(entry), name, requests.described(entry))
+        for entry in to_write(new.isolations, old.isolations) + missing(new.rules, old.rules):
+            action = "change" if records.id_of(entry) in old.isolations else "add"
+            yield Difference(action, _kind(entry), name, requests.described(entry))
         for entry in missing(old.isolations, new.isolations) + missing(old.rules, new.rules):
             yield Difference("remove", _kind(entry), name, requests.described(entry))
         if self.remove:
@@ -148,17 +149,19 @@ def target_of(source: Source, section: Section, present: Present, *, new: bool, 
         name: served(name, services[name], known[name].ips if name in known else ()) for name in services
     }
     isolations: dict[bytes, Isolation] = {}
-    for place, select, ingress, egress, audit in section.isolate:
+    for place, select, ingress, egress, audit, reject in section.isolate:
         with source.at(*place):
             requests.check_enforceable(network)
             for each in requests.isolations_of(
-                present.id, select, meanings, ingress=ingress, egress=egress, audit=audit
+                present.id, select, meanings, ingress=ingress, egress=egress, audit=audit, reject=reject
             ):
-                isolations[records.id_of(each)] = each
+                if isolations.setdefault(records.id_of(each), each) != each:
+                    what = f"{each.selector} is isolated twice, with and without reject"
+                    raise BadRequest(what, "delete one of the two entries")
     isolations |= {
         id_: each
         for id_, each in kept.isolations.items()
-        if records.id_of(requests.other_mode(each)) not in isolations
+        if id_ not in isolations and records.id_of(requests.other_mode(each)) not in isolations
     }
     asked = (msgspec.structs.replace(rule, network=present.id) for rule in section.rules)
     rules = [spelling.existing(rule, present.policy.rules, services) for rule in asked]

@@ -137,9 +137,7 @@ def test_rules_hold_through_services_and_published_ports(lab3, shop, attach, br_
     shop.isolate("db", ingress=True, egress=True)
     shop.isolate("web")
     shop.allow("app=web", "store", ("80", "80/udp"))
-    host_rule = shop.allow("host", "app=db")  # without br_netfilter, a neighbour's call is masqueraded
     assert reaches(callers[1][0].ns, two.address, 9090)
-    shop.remove(host_rule)
     shop.isolate("web", egress=True)
     for web, cache in callers:
         assert all(reaches(web.ns, ip, 80) for ip in addresses)

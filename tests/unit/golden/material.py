@@ -172,6 +172,7 @@ ITEMS: dict[str, Item] = {
     "record-removed": Item(Kind.RECORD, b"\x2b" * 16, Version(0, 1, A), DnsRecord(name="nas.lan", ip=bytes((192, 0, 2, 8))), dead=True),
     "rule": Item(Kind.RULE, END, Version(0, 0, A), RULE),
     "rule-removed": Item(Kind.RULE, B, Version(0, 1, A), RULE, dead=True),
+    "isolation-rejecting": Item(Kind.ISOLATION, END, Version(0, 1, A), Isolation(NET, "*", reject=True)),
     "isolation": Item(Kind.ISOLATION, END, Version(0, 0, A), Isolation(NET, "*")),
     "isolation-removed": Item(Kind.ISOLATION, B, Version(0, 1, A), ISOLATION, dead=True),
     "forgotten": Item(Kind.FORGOTTEN, B, Version(0, 1_790_000_000_003, A), Forgotten("host2", "host1", 1_790_000_000_003)),

@@ -28,7 +28,7 @@ host_access = true
 encrypted = true
 options = { default-route = "no" }
 labels = { "org.example.note" = " quoted \\"text\\" \u2013 with a dash", empty = "" }
-isolate = [{ select = "name:sql", ingress = true, egress = true }, { select = "name:host", audit = true }, { select = "name:1.2" }]
+isolate = [{ select = "name:sql", ingress = true, egress = true }, { select = "name:host", audit = true }, { select = "name:1.2", reject = true }]
 allow = [{ from = "fd02::/64", to = "sql", ports = ["icmp", "53/udp", "100-200"] }, { from = "*", to = "name:host" }]
 service.sql = { select = ["app=db", "tier=x"], ports = [5432, "53/udp"], publish = "15432:5432", check = "tcp", affinity = true }
 
@@ -300,3 +300,18 @@ async def test_an_interrupted_apply_says_so_and_a_second_run_finishes_it(site, m
     assert answer["error"] == "the disk is full; the file may have been applied in part"
     await site.apply(NEW, prune=True)
     assert not changes(await site.apply(NEW, prune=True))
+
+
+async def test_reject_is_switched_by_a_file_and_by_the_command_and_excludes_audit(site):
+    async def listed():
+        return [(each["id"], each["reject"]) for each in await site.ok("GET", "policy")]
+
+    await site.apply(BLUE + "isolate = {}")
+    ((id_, _),) = await listed()
+    assert changes(await site.apply(BLUE + "isolate.reject = true")) == [("change", "isolation", "blue")]
+    assert await listed() == [(id_, True)]
+    assert changes(await site.apply(await site.export(), prune=True)) == []
+    await site.isolate()
+    assert await listed() == [(id_, False)]
+    await site.refused("POST", "policy/isolations", {"network": "blue", "audit": True, "reject": True})
+    await site.refused("POST", "apply", file(BLUE + "isolate = [{}, { reject = true }]"))

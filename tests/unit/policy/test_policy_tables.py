@@ -40,7 +40,7 @@ def test_a_change_touches_as_many_elements_among_many_rules_and_peers_as_among_f
     assert touched(3) == touched(300) == [0, 4, 1020, 4]
 
 
-def test_nothing_is_left_after_the_last_isolated_port_is_deleted():
+def test_only_tracking_is_left_after_the_last_isolated_port_is_deleted():
     model = Model()
     model.endpoint(2)
     model.endpoint(3, "app=db")
@@ -53,9 +53,7 @@ def test_nothing_is_left_after_the_last_isolated_port_is_deleted():
     model.tables.take_changes()
     assert model.tables.key("enforced_in", port(3)) in model.tables.wanted()
     model.tables.port_deleted(port(3))
-    model.remove_endpoint(2)
-    model.tables.take_changes()
-    assert model.tables.wanted() == {}
+    assert [each.set for each in model.tables.wanted()] == ["tracking"]
 
 
 def test_classes_whose_hashes_collide_get_different_numbers():
