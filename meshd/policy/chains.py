@@ -15,7 +15,8 @@ because the handshake and the close are segments of other kinds.
 
 ``translated``: a container may call a published port that leads back into its own network. With
 br_netfilter, the replies then pass these chains before NAT has restored their source address. So the requests
-are tracked and judged a second time, under their translated address.
+are tracked and judged a second time, under their translated address. Calls to services are exempt (set
+``to_services``), because the host routes their replies.
 
 ``first``, ``request``, ``reply``: judge a connection's first packet, its opener's later ones, and the other
 end's packets.
@@ -31,8 +32,10 @@ packet is to be refused (refusal.py).
 
 from string import Template
 
+from meshd.model import text_mac
 from meshd.plan import barrier, names
 from meshd.plan.elements import SetSpec
+from meshd.plan.served import SERVICES_MAC
 from meshd.policy import masqueraded, portroles, refusal, tracking
 from meshd.policy.words import (
     ADDRESSES,
@@ -46,6 +49,7 @@ from meshd.policy.words import (
     PROTOCOL,
     REFUSED,
     VERSIONS,
+    learned_set,
     render,
     words,
 )
@@ -117,6 +121,7 @@ _HOOKS = Template("""
 	chain m_sent {
 		type filter hook prerouting priority filter - 20; policy accept;
 		iifname "$vxlans*" accept
+		ether daddr $services update @m_to_services { iifname . meta l4proto . th sport }
 		iifname @m_watched goto m_sending
 		iifname "$veths*" goto m_open_out
 		ether saddr @m_macs drop
@@ -158,6 +163,7 @@ _HOOKS = Template("""
 	}
 
 	chain m_translated {
+		iifname . meta l4proto . th sport @m_to_services return
 		meta l4proto { tcp, udp, sctp } jump m_out
 		meta priority $refused drop
 	}
@@ -253,8 +259,10 @@ def _role(way: str, version: int, opened: str) -> str:
 
 def _bridge_chains() -> str:
     text = tracking.chains() + refusal.chains() + portroles.chains() + masqueraded.chains()
+    text += learned_set("to_services", f"type {PORT} . {PROTOCOL} . {NUMBER}", 1, tracking.BRIEF_MAX)
     text += _HOOKS.substitute(
         vxlans=names.VXLAN,
+        services=text_mac(SERVICES_MAC),
         veths=names.VETH,
         refused=REFUSED,
         overflow=OVERFLOW,
