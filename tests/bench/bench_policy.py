@@ -1,6 +1,6 @@
 """What network policy costs, how fast a removed rule takes effect, and whether a new container is ever open.
 
-    python tests/bench/bench_policy.py [packets] [scale] [removal] [repair] [start] [--hosts 16] [--containers 1000]
+    python tests/bench/bench_policy.py [packets] [tracking] [scale] [removal] [repair] [start] [--hosts 16] [--containers 1000]
 
 Prints each figure beside its target, and asserts only that the measured setup does what it claims.
 """
@@ -105,7 +105,7 @@ def compare_trips(folder, title, baseline, others):
 
 def packets(folder, _options):
     """Round trips between two hosts that have isolated endpoints, against two hosts that have none."""
-    with cluster(folder, 6) as lab:
+    with cluster(folder, 4) as lab:
 
         def pair(hosts, *apps):
             names = [lab.container(f"{app}{host.number}") for host, app in zip(hosts, apps, strict=True)]
@@ -117,26 +117,38 @@ def packets(folder, _options):
             allow(lab, source, destination, str(TRIP_PORT), f"{TRIP_PORT}/udp")
         for app in ("front", "back"):
             isolate(lab, f"app={app}", ingress=True, egress=True)
-        baseline = pair(lab.hosts[2:4], "open", "open")
+        baseline = pair(lab.hosts[2:], "open", "open")
         others = {
             "to an isolated endpoint": (pair(lab.hosts[:2], "web", "db"), 1.25),
             "not isolated, beside isolated endpoints": (pair(lab.hosts[:2], "open", "open"), 1.05),
             "both ends isolated in both directions": (pair(lab.hosts[:2], "front", "back"), "none"),
-            "without even connection tracking": (pair(lab.hosts[4:], "open", "open"), "none"),
         }
-        for host in lab.hosts[4:]:
-            host.stop()
-            assert (
-                host.run("nft", "delete table bridge meshd_policy; delete table inet meshd_policy").returncode
-                == 0
-            )
         watched = [host.run("nft", "list set bridge meshd_policy m_watched").stdout for host in lab.hosts]
-        assert ["elements" in each for each in watched] == [True] * 2 + [False] * 4
+        assert ["elements" in each for each in watched] == [True] * 2 + [False] * 2
         for on in (False, True):
             if br_netfilter([host.ns for host in lab.hosts], on=on) or not on:
                 compare_trips(
                     folder, f"hosts without policy, br_netfilter {'on' if on else 'off'}", baseline, others
                 )
+
+
+def tracking(folder, _options):
+    """Round trips between two hosts without any policy, against two that also lack its tables."""
+    with cluster(folder, 4) as lab:
+        names = [lab.container(f"open{host.number}") for host in lab.hosts]
+        addresses = [attach(host, ns, "open")[1] for host, ns in zip(lab.hosts, names, strict=True)]
+        for host in lab.hosts:
+            host.wait_in_sync()
+        for host in lab.hosts:  # a running daemon would restore the tables
+            host.stop()
+        for host in lab.hosts[2:]:
+            deletion = "delete table bridge meshd_policy; delete table inet meshd_policy"
+            assert host.run("nft", deletion).returncode == 0
+        tracked = {"with connection tracking": ((*names[:2], addresses[1]), "none")}
+        for on in (False, True):
+            if br_netfilter([host.ns for host in lab.hosts], on=on) or not on:
+                title = f"without the tables, br_netfilter {'on' if on else 'off'}"
+                compare_trips(folder, title, (*names[2:], addresses[3]), tracked)
 
 
 class Crowd(Model):
@@ -345,7 +357,7 @@ def live_briefly(lab, olds, number, received):
 
 
 def main():
-    parts = {part.__name__: part for part in (packets, scale, removal, repair, start)}
+    parts = {part.__name__: part for part in (packets, tracking, scale, removal, repair, start)}
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
