@@ -302,7 +302,7 @@ class Endpoint(Extensible, frozen=True, array_like=True, gc=False):
     failing: Annotated[tuple[Name, ...], msgspec.Meta(max_length=1024)] = ()
     draining: bool = False  # the endpoint keeps its connections, but services send it no new ones
     # The service that the container's label declares on this network (services/labelspec.py): "" for none,
-    # and "?" if the label is invalid. None if it was not read, as by other runtimes and earlier versions.
+    # and "?" if it is invalid or the container is starting. None with other runtimes and earlier versions.
     declares: Annotated[str, msgspec.Meta(max_length=4096)] | None = None
 
 

@@ -178,7 +178,7 @@ class ContainerNames:
         if facts.labels is None or not is_pending():
             return
         on = networks.facts(networks.by_id(cluster, cluster.endpoints[id_].network))
-        if await self.describer.apply([containerlabels.without_service(facts, on)]):
+        if await self.describer.apply([containerlabels.without_service(facts, on)], starting=True):
             await cluster.reconciler.settled()
             with contextlib.suppress(MeshdError):
                 await cluster.part(Propagation).wait(id_)

@@ -41,8 +41,11 @@ class Describer:
         self.paused: dict[EndpointId, str] = {}  # Docker's name for the container of each paused endpoint
         self.unhealthy: dict[EndpointId, str] = {}  # the same for containers that fail their health check
 
-    async def apply(self, described: Sequence[ContainerFacts]) -> list[EndpointId]:
-        """Update one container's endpoints on meshd's networks, and return their ids."""
+    async def apply(self, described: Sequence[ContainerFacts], *, starting: bool = False) -> list[EndpointId]:
+        """Update one container's endpoints on meshd's networks, and return their ids.
+
+        If the container is still ``starting``, a missing service label does not mean that it has none.
+        """
         cluster = self._cluster
         found = {id_: called for called in described if (id_ := self._endpoint(called)) is not None}
         if not found:
@@ -66,7 +69,7 @@ class Describer:
             except BadRequest as error:
                 merged, problems = None, [error.what, *problems]
             service = meaning.services.get(id_)
-            declares = labelspec.INVALID if meaning.invalid else ""
+            declares = labelspec.UNUSABLE if meaning.invalid or starting else ""
             declares = labelspec.text(service.name, service.settings) if service else declares
             known = None if container.labels is None else merged
             try:

@@ -13,7 +13,7 @@ FORM = (
     "[NAME] PORT[:BACKEND_PORT]... [publish=HOST_PORT:PORT] [https=HOST_NAME] [check=CHECK] [affinity] "
     "[network=NETWORK]"
 )
-INVALID = "?"  # the ``Endpoint.declares`` of a container whose label is invalid
+UNUSABLE = "?"  # the ``Endpoint.declares`` of a container whose label is invalid or not yet applied
 
 _PORT = re.compile(r"[0-9]+([:/].*)?")
 

@@ -13,7 +13,7 @@ from meshd.alarms import Alarm, AlarmKind
 from meshd.model import Endpoint, NetworkId, text_first
 from meshd.runtime.cluster import Cluster
 from meshd.services.labelspec import LABEL
-from meshd.services.table import ServiceId, ServiceTable, declared_name, service_id
+from meshd.services.table import ServiceId, ServiceTable, service_id
 from meshd.state import compose
 from meshd.state.names import names_of
 from meshd.state.readiness import Health
@@ -29,7 +29,7 @@ class _Claim(NamedTuple):
     network: NetworkId
     name: str
     project: str
-    renamed: bool  # its label declares a service, so callers have another name for it
+    renamed: bool  # it has a service label, so callers have another name for it
 
 
 class Projects:
@@ -107,4 +107,4 @@ def _claim(endpoint: Endpoint) -> _Claim | None:
         or service.lower() not in names_of(endpoint)
     ):
         return None
-    return _Claim(endpoint.network, service.lower(), project, bool(declared_name(endpoint)))
+    return _Claim(endpoint.network, service.lower(), project, bool(endpoint.declares))

@@ -10,7 +10,7 @@ from typing import Literal, NamedTuple, TypeVar, cast
 
 from meshd.model import ID_BYTES, Endpoint, EndpointId, HostId, Network, NetworkId, Service
 from meshd.plan import names
-from meshd.services.labelspec import INVALID
+from meshd.services.labelspec import UNUSABLE
 from meshd.state import compose, labels, readiness
 from meshd.state.endpoints import EndpointIndex
 from meshd.state.names import names_of
@@ -52,7 +52,7 @@ def selects(service: Service, endpoint: Endpoint) -> bool:
 
 def declared_name(endpoint: Endpoint) -> str:
     """Return the name of the service that the endpoint's container declares, or ""."""
-    return "" if endpoint.declares in (None, INVALID) else str(endpoint.declares).partition(" ")[0]
+    return "" if endpoint.declares in (None, UNUSABLE) else str(endpoint.declares).partition(" ")[0]
 
 
 def may_declare(endpoint: Endpoint) -> bool:

@@ -142,6 +142,21 @@ def test_the_service_follows_the_compose_file(pair):
     until("the service is removed", lambda: not service(here) and not service(there))
 
 
+def test_restarting_the_only_replica_on_a_network_with_a_policy_keeps_the_service(pair):
+    """There, meshd reads the labels before the container runs, and applies the service label later."""
+    here, _ = pair
+    here.host.json("policy", "isolate", "front", "--select", "db")
+    try:
+        shop = Project(here, "shop").up(PUBLIC)
+        until("the shop answers", lambda: answers(here) == {"shop"})
+        before = service(here)
+        shop("restart")
+        until("the shop answers again", lambda: answers(here) == {"shop"})
+        assert (service(here)["created"], service(here)["ips"]) == (before["created"], before["ips"])
+    finally:
+        here.host.json("policy", "rm", *(each["id"] for each in here.host.get("policy")))
+
+
 def test_a_service_that_a_released_version_created_follows_the_label_after_the_upgrade(pair, real_lab):
     here, there = pair
 
