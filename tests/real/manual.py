@@ -2,28 +2,32 @@
 addresses, ids and times."""
 
 import re
+import shlex
 import subprocess
 import textwrap
 import time
 from collections.abc import Callable
 
 STEP = re.compile(r"(?m)^    (host\d)# (.*)\n((?:    (?!host\d# ).*\n)*)")
-FILE = re.compile(r"(?i:(save|add)) [^`]*`(/\S+)`[^:]*:\n\n((?:    .*\n|\n(?=    ))+)")
+FILE = re.compile(r"Save ([^`]*)`(/\S+)`(?:.+\n)+\n((?:    .*\n|\n(?=    ))+)")
 VARYING = re.compile(r"\b(10(\.\d+){3}(/\d+)?|[0-9a-f]{8,}|[\d.]+ ?m?s|\d+\.\d+)\b")
-SETTLE_S = 60
+HOSTS = ("host1", "host2", "host3")
+SETTLE_S = 90
 
 Shell = Callable[[str, str], subprocess.CompletedProcess[str]]
 """Types a line on the named host. The result's ``stdout`` includes the error output."""
 
 
 def steps(text: str) -> list[tuple[str, str, str]]:
-    """Return the host, the command line and the output shown for each command in the text."""
-    return STEP.findall(text)
+    """Return the host, the command line and the output shown for each step of the text, in order.
 
-
-def files(text: str) -> dict[str, str]:
-    """Return the blocks that the text introduces with "Save ... `PATH`:" or "Add ... `PATH`:", by path."""
-    return {path: textwrap.dedent(block) for _, path, block in FILE.findall(text)}
+    A block after "Save ... `PATH`" is written to the hosts that this phrase names, or else to all."""
+    found = [(match.start(), match.groups()) for match in STEP.finditer(text)]
+    for match in FILE.finditer(text):
+        phrase, path, block = match.groups()
+        line = f"mkdir -p $(dirname {path}) && printf %s {shlex.quote(textwrap.dedent(block))} >{path}"
+        found += [(match.start(), (host, line, "")) for host in re.findall(r"host\d", phrase) or HOSTS]
+    return [step for _, step in sorted(found)]
 
 
 def follow(text: str, shell: Shell) -> None:

@@ -4,7 +4,6 @@ page shows, apart from addresses, ids and times."""
 import re
 import subprocess
 import sys
-import textwrap
 from pathlib import Path
 
 import manual
@@ -24,10 +23,15 @@ def shell(tmp_path):
     where = ("--dir", str(tmp_path / "lab"))
     (up,) = re.findall(r"(?m)^    meshctl lab up (.*)$", TEXT)
 
-    def type_line(host, line, stdin=""):
+    def type_line(host, line):
         command = [MESHCTL, "lab", "exec", *where, host, "--", "sh", "-c", line]
         return subprocess.run(
-            command, input=stdin, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, check=False
+            command,
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            text=True,
+            check=False,
         )
 
     with dockers.lab_up(tmp_path / "lab", *up.split()):
@@ -35,9 +39,6 @@ def shell(tmp_path):
 
 
 def test_the_tutorial_works_as_printed(shell):
-    (file,) = re.findall(r"(?m)^    services:\n(?:    .*\n)+", TEXT)
-    for host in ("host1", "host2", "host3"):
-        shell(host, "mkdir -p /opt/shop && cat >/opt/shop/compose.yaml", textwrap.dedent(file))
     assert len(manual.steps(TEXT)) > 20
     manual.follow(TEXT, shell)
     for kind in ("endpoint", "service", "policy"):
