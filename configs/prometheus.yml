@@ -1,6 +1,7 @@
 # Prometheus scrapes every endpoint that has the label metrics.port, on all hosts. docs/feeds.md has the steps.
 scrape_configs:
   - job_name: containers
+    scrape_interval: 15s
     http_sd_configs:
       - url: http://169.254.53.53:7954/prometheus
         refresh_interval: 10s

@@ -183,7 +183,7 @@ def test_prometheus_scrapes_the_containers_of_all_hosts(site):
     site.serve(site.there, "api2", *labels)
     site.serve(site.there, "silent")
     config = site.folder / "prometheus.yml"
-    text = (CONFIGS / "prometheus.yml").read_text()
+    text = (CONFIGS / "prometheus.yml").read_text().replace("scrape_interval: 15s", "scrape_interval: 1s")
     config.write_text(f"{text}{SRV_JOB}global:\n  scrape_interval: 1s\n")
     add_image(site.here, "prometheus", webtools.prometheus())
     # Docker gives the default route to its own network, as it may to Compose's default network.

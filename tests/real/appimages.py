@@ -1,0 +1,177 @@
+"""Docker images of the programs that docs/compose.md runs, and of a small shop that uses them. No registry is asked.
+
+nginx, PostgreSQL and Valkey are Debian 13's. An image holds only busybox, its programs and their libraries, so that an engine imports
+it quickly. Each has the name of the official image, and starts like it as far as docs/compose.md relies on that.
+"""
+
+import io
+import os
+import re
+import shutil
+import tarfile
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+
+import webtools
+
+from tests.platforms.common import apt_source, cached, call
+
+RELEASE = "trixie"
+PACKAGES = ("nginx", "postgresql-17", "valkey-server", "valkey-tools")
+POSTGRES = "/usr/lib/postgresql/17"
+PATH = f"/usr/local/bin:/usr/sbin:/usr/bin:{POSTGRES}/bin:/bin"
+POSTGRES_UID = 999
+DATA = "/var/lib/postgresql/data"
+
+ACCOUNTS = {
+    "/etc/passwd": f"root:x:0:0::/:/bin/sh\nnobody:x:65534:65534::/:\npostgres:x:{POSTGRES_UID}:{POSTGRES_UID}::/:/bin/sh\n",
+    "/etc/group": f"root:x:0:\nnogroup:x:65534:\npostgres:x:{POSTGRES_UID}:\n",
+}
+
+NGINX_CONF = """error_log stderr;
+events {}
+http { access_log off; include /etc/nginx/conf.d/*.conf; }
+"""
+
+START_POSTGRES = """#!/bin/sh -e
+[ "$1" = postgres ] || exec "$@"
+[ "$(id -u)" != 0 ] || exec start-stop-daemon -S -p /none -c postgres -x "$0" -- "$@"
+chmod 700 "$PGDATA"
+if [ ! -s "$PGDATA/PG_VERSION" ]; then
+  echo "$POSTGRES_PASSWORD" | initdb --no-sync --pwfile=/dev/stdin
+  echo "listen_addresses = '*'" >>"$PGDATA/postgresql.conf"
+  echo "host all all all scram-sha-256" >>"$PGDATA/pg_hba.conf"
+  for script in /docker-entrypoint-initdb.d/*.sh; do [ ! -e "$script" ] || . "$script"; done
+fi
+exec "$@"
+"""
+
+SHOP = """#!/bin/sh
+printf 'Content-Type: text/plain\\r\\n\\r\\n'
+[ -n "$QUERY_STRING" ] || exec echo Welcome to the shop
+exec 2>&1
+export PGCONNECT_TIMEOUT=3
+item=$QUERY_STRING
+psql "$DATABASE" -qtA -c 'set client_min_messages = error' -c 'create table if not exists stock (item text primary key)' \\
+  -c "insert into stock values ('$item') on conflict do nothing" -c 'select item from stock' | sed 's/^/database /'
+psql "$REPLICA" -qtA -c 'select item from stock where pg_is_in_recovery()' | sed 's/^/replica /'
+for key in a b c; do  # these keys belong to different thirds of the hash slots
+  timeout 3 valkey-cli -c -h "$CACHE" sadd $key "$item" >/dev/null
+  timeout 3 valkey-cli -c -h "$CACHE" smembers $key | sed "s/^/cache-$key /"
+done
+"""
+"""A CGI script. ``/?ITEM`` stores the item, and answers with a line "STORE ITEM" for each item in each of STORES."""
+STORES = ("database", "replica", "cache-a", "cache-b", "cache-c")
+
+
+@dataclass(frozen=True)
+class Recipe:
+    """The contents and settings of an image."""
+
+    settings: Sequence[str]  # Dockerfile instructions, for `docker import --change`
+    packaged: Sequence[str] = ()  # files and folders of PACKAGES; programs bring their libraries
+    programs: Sequence[Callable[[], Path]] = ()  # functions that fetch programs which need only the C library
+    texts: Mapping[str, str] = field(default_factory=dict)  # the text of further files, by place
+    folders: Mapping[str, int] = field(default_factory=dict)  # the owners of empty folders, by place
+
+    def write(self, archive: Path) -> None:
+        """Write the root file system as a tar archive."""
+        root = _packages()
+        busybox = Path(shutil.which("busybox", path="/bin:/usr/bin") or "busybox")
+        files = {place: root / place.lstrip("/") for place in self.packaged}
+        files |= _libraries(root, files.values())
+        files |= {f"/bin/{path.name}": path for path in (busybox, *(fetch() for fetch in self.programs))}
+        with tarfile.open(archive, "w", dereference=True) as tar:
+            for place, owner in {"/tmp": 0, "/run": 0, **self.folders}.items():
+                tar.addfile(_entry(place, type=tarfile.DIRTYPE, mode=0o1777, uid=owner, gid=owner))
+            for applet in set(call(busybox, "--list").split()) - {"busybox"}:
+                tar.addfile(_entry(f"/bin/{applet}", type=tarfile.SYMTYPE, linkname="busybox"))
+            for place, path in files.items():
+                tar.add(path, place)
+            for place, text in {**ACCOUNTS, **self.texts}.items():
+                tar.addfile(_entry(place, mode=0o755, size=len(text.encode())), io.BytesIO(text.encode()))
+
+    def import_command(self, archive: str, name: str) -> list[str]:
+        """Return the command that makes the image ``name`` from the archive."""
+        changes = (f"--change={line}" for line in (f"ENV PATH={PATH}", *self.settings))
+        return ["docker", "import", *changes, archive, name]
+
+
+RECIPES = {
+    "nginx": Recipe(
+        ['CMD ["nginx", "-g", "daemon off;"]', "EXPOSE 80", "STOPSIGNAL SIGQUIT"],
+        ["/usr/sbin/nginx"],
+        texts={"/etc/nginx/nginx.conf": NGINX_CONF},
+        folders={"/var/lib/nginx": 0, "/var/log/nginx": 0, "/etc/nginx/conf.d": 0},
+    ),
+    "postgres:17": Recipe(
+        ['ENTRYPOINT ["docker-entrypoint.sh"]', 'CMD ["postgres"]', f"ENV PGDATA={DATA}", "STOPSIGNAL SIGINT"],
+        [
+            *(f"{POSTGRES}/bin/{name}" for name in ("postgres", "initdb", "psql", "pg_basebackup", "pg_isready")),
+            *(f"{POSTGRES}/lib/{name}.so" for name in ("plpgsql", "dict_snowball", "libpqwalreceiver")),
+            "/usr/share/postgresql/17",
+            "/usr/share/zoneinfo/Etc",
+        ],
+        texts={"/usr/local/bin/docker-entrypoint.sh": START_POSTGRES},
+        folders={DATA: POSTGRES_UID, "/var/run/postgresql": POSTGRES_UID, "/docker-entrypoint-initdb.d": 0},
+    ),
+    "valkey/valkey:8": Recipe(
+        ['CMD ["valkey-server"]', "WORKDIR /data"],
+        ["/usr/bin/valkey-server", "/usr/bin/valkey-cli"],
+        folders={"/data": 0},
+    ),
+    "shop-api": Recipe(
+        ['CMD ["sh", "-c", "trap exit TERM; httpd -f -p 8000 -h /www & wait"]'],
+        [f"{POSTGRES}/bin/psql", "/usr/bin/valkey-cli"],
+        texts={"/www/cgi-bin/index.cgi": SHOP, "/www/metrics": "shop_open 1\n"},
+    ),
+    "traefik:v3.7": Recipe(['ENTRYPOINT ["traefik"]'], programs=[webtools.traefik]),
+    "prom/prometheus": Recipe(
+        ['ENTRYPOINT ["prometheus"]', 'CMD ["--config.file=/etc/prometheus/prometheus.yml"]'],
+        programs=[webtools.prometheus],
+    ),
+}  # fmt: skip
+
+
+def _packages() -> Path:
+    """Return a folder with the files of PACKAGES and their dependencies. Downloads on first use."""
+
+    def build(folder: Path) -> None:
+        include = f"--include={','.join(PACKAGES)}"
+        call(
+            "unshare",
+            "--mount",
+            "mmdebstrap",
+            "--variant=extract",
+            include,
+            RELEASE,
+            folder,
+            apt_source(RELEASE),
+        )
+
+    return cached(f"{RELEASE}-{'-'.join(PACKAGES)}", build)
+
+
+def _libraries(root: Path, paths: Iterable[Path]) -> dict[str, Path]:
+    """Return the loader and the shared libraries of the programs among ``paths``, by their place in an image."""
+    (folder,) = root.glob("usr/lib/*-linux-gnu")
+    loader = next(folder.glob("ld-linux*"))
+    found = {}
+    always = (
+        folder / "libc.so.6",
+        folder / "libm.so.6",
+    )  # the first needs the loader, the second the C library
+    for program in filter(Path.is_file, [*paths, *always]):
+        for name, path in re.findall(
+            r"(\S+) => (\S+)", call(loader, "--library-path", folder, "--list", program)
+        ):
+            found[os.path.join("/usr/lib", folder.name, name)] = Path(path)  # the loader's name is absolute
+    return found
+
+
+def _entry(place: str, **fields: object) -> tarfile.TarInfo:
+    entry = tarfile.TarInfo(place.lstrip("/"))
+    for name, value in fields.items():
+        setattr(entry, name, value)
+    return entry
