@@ -23,6 +23,14 @@ IMAGES = {
     "host3": ("shop-api", "valkey/valkey:8"),
 }
 TARGETS = "127.0.0.1:9090/api/v1/targets?state=active"
+RESOLVER = (
+    "/usr/sbin/dnsmasq",
+    "--conf-file=/dev/null",
+    "--pid-file=",
+    "--no-resolv",
+    "--no-hosts",
+    "--address=/#/",
+)
 RECOVER_S = 180  # Docker waits up to a minute before it restarts a container that keeps failing
 
 
@@ -105,6 +113,8 @@ def moved(package: Path, docker: int, scratch: Path) -> Iterator[Shop]:
     """Boot three hosts with that version of Docker, make them a cluster, and follow the page on them."""
     lan = BootedLan(3, ["docker.io", "openssl"], _prepare, docker)
     try:
+        # A resolver that knows no names. Removing the LAN ends it.
+        subprocess.run([*wires.within(wires.lan_namespace(lan.id)), *RESOLVER], check=True)
         shop = Shop(lan)
         for number, recipe in enumerate(RECIPES.values()):
             recipe.write(scratch / f"{number}.tar")
