@@ -27,6 +27,7 @@ from meshd.cni.server import open_cni
 from meshd.config import PROBE_PERIOD_S, Settings
 from meshd.dns.server import Resolver
 from meshd.docker import binding
+from meshd.docker.dnsproxies import DnsProxies
 from meshd.docker.server import DockerServer
 from meshd.endpoints import adopt, detach, lan
 from meshd.errors import MeshdError, Unavailable
@@ -221,6 +222,8 @@ def _docker(cluster: Cluster, passed: PassedSockets, watchdog: Watchdog) -> Dock
         remedy = "systemctl unmask meshd-docker.socket && systemctl restart meshd"
         cluster.alarms.update(NO_DOCKER, NO_DOCKER(why, hint, remedy=remedy) if why else None)
 
+    # At boot, dockerd's first requests arrive before the task that starts the helper. They must wait for it.
+    cluster.part(DnsProxies).expected = True
     return DockerServer(cluster, path, passed.take("docker"), troubled, watchdog.loop("docker"))
 
 

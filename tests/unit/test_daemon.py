@@ -20,6 +20,8 @@ from meshd.bridges.keeper import PortKeeper
 from meshd.cni.server import Cni
 from meshd.dns.server import Resolver
 from meshd.docker.containernames import ContainerNames
+from meshd.docker.dnsproxies import DnsProxies
+from meshd.docker.requesters import Requesters
 from meshd.errors import KernelError, StateError, Unavailable
 from meshd.hosts.checksums import Offload
 from meshd.hosts.own_record import OwnRecord
@@ -343,6 +345,15 @@ async def test_a_host_whose_disk_is_full_starts(process, mock_clock):
     process.steps.watch("release", daemon.detach, "release_other_boots", raising(Unavailable("full")))
     async with process.running() as cluster:
         assert cluster.ready
+
+
+async def test_dockers_first_request_waits_for_a_helper_that_is_not_started_yet(process, server, mock_clock):
+    server.configure(plugin=server.folder / "docker.sock")
+    async with process.running() as cluster, trio.open_nursery() as requests:
+        requests.start_soon(cluster.part(Requesters).joining, "network", "endpoint")
+        await trio.testing.wait_all_tasks_blocked()
+        assert requests.child_tasks
+        cluster.part(DnsProxies).give_up()
 
 
 async def test_a_socket_for_docker_that_cannot_be_served_is_an_alarm_until_it_can(
