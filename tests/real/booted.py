@@ -38,7 +38,7 @@ WRITABLE_CGROUPS = """[Service]
 ExecStartPre=/bin/sh -c 'for tree in /sys/fs/cgroup/*; do mount -o remount,bind,rw $tree; done'
 """
 """A drop-in for the unit of a container runtime: systemd-nspawn mounts the control groups read-only."""
-BOOT_S = 60.0
+BOOT_S = 180.0  # a boot ends only when Docker has started its containers
 LOOK_EVERY_S = 0.02
 POWER_OFF = signal.SIGRTMIN + 4  # systemd(1)
 
