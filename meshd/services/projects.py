@@ -1,7 +1,7 @@
 """Reports a name that several Compose projects claim on one network. It changes nothing.
 
 If a service has the name, its backends make the claim. Otherwise the Compose services of that name do,
-because DNS answers with the containers of all of them.
+because DNS gives the containers of all of them to callers outside those projects.
 """
 
 from collections import Counter
@@ -86,10 +86,10 @@ class Projects:
         first, *others = sorted(self._shared, key=lambda id_: (id_ not in self._table, self._shared[id_]))
         name, projects = self._shared[first]
         summary = f"the Compose projects {text_first(projects, NAMED_MAX)} each claim the name {name}"
-        summary += ", so its callers reach any of them"
+        service = self._table.get(first)
+        summary += f", so {'its callers' if service else 'callers outside these projects'} reach any of them"
         if others:
             summary += f" (also shared: {text_first([self._shared[id_][0] for id_ in others], NAMED_MAX)})"
-        service = self._table.get(first)
         hint = "rename the Compose service in all projects but one, or give each project its own network"
         if service is not None and service.label:
             hint = f"start each project's label {LABEL} with a name of its own"
