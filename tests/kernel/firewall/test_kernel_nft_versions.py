@@ -20,7 +20,7 @@ from meshd.services import rules
 from tests.support import nfts
 
 TEXT = render(gossip_port=7947, vxlan_port=4789)
-POLICY = Ruleset("policy", chains.SETS, {chains.FAMILY: chains.CHAINS})
+POLICY = Ruleset("policy", chains.SETS, chains.CHAINS)
 RULESETS = (POLICY, rules.services(bytes(16)), rules.published(), Redirect(), frames.ruleset(), Guard(999))
 RELEASES = (nfts.INSTALLED, *nfts.NEWER)
 
