@@ -24,10 +24,15 @@ end's packets.
 ``ask``: sets the priority to PASSES if the policy allows the connection. Peers with the same rights form a
 numbered *class* (classes.py). A peer is in several classes: one for its names and labels (map ``who``), one
 for its address range (``ranges``), one for its DNS names (``resolved``), and the class of all peers. For each
-class, the chain ``match`` looks up (bridge port, class, protocol, server's port).
+class, the chain ``match`` looks up (bridge port, class, protocol, server's port). A protocol without
+ports has the port 0.
 
-``deny``: counts the packet and drops it. It returns in audit mode, with the priority PASSES, and if the
-packet is to be refused (refusal.py).
+``guess``: in audit mode only, records a TCP connection whose opener is unknown. If just one of its ports is
+in Linux's range for clients, the other end counts as the server; otherwise both do. No verdict depends on it.
+
+``deny``, ``record``, ``audited_group``, ``dropped_group``: count the packet and drop it. ``deny`` returns in
+audit mode, with the priority PASSES, and if the packet is to be refused (refusal.py). Rules to multicast and
+broadcast addresses are looked up only here, so that they cost other packets nothing.
 """
 
 from string import Template
@@ -94,6 +99,7 @@ def _sets() -> dict[str, SetSpec]:
             f"all_{way}": _set(PORT, CLASS),
         }
     for version, address in ADDRESSES.items():
+        to_group = PORT, "ether_addr", address
         denied = {"learned": True, "counted": True, "timeout_s": DENIED_S, "size": DENIED_MAX}
         sets |= {
             # The IP addresses of the endpoints that are isolated and not merely audited.
@@ -109,6 +115,16 @@ def _sets() -> dict[str, SetSpec]:
             # the element is in ``lapsed``, which counts only for connections that are already open.
             f"resolved{version}": SetSpec(FAMILY, (PORT, address), (CLASS,)),
             f"lapsed{version}": SetSpec(FAMILY, (PORT, address), (CLASS,)),
+            # Who may send to a multicast or broadcast address (groups.py), by the sender's MAC.
+            f"group_all{version}": _set(*to_group),
+            f"group_ports{version}": _set(*to_group, PROTOCOL, NUMBER),
+            f"group_blocks{version}": _set(*to_group, PROTOCOL, NUMBER),
+            # The denied multicast and broadcast packets towards an endpoint. The sets' names give the
+            # outcome, because nft cannot list a key of more than five fields.
+            **dict.fromkeys(
+                (f"audited_group{version}", f"dropped_group{version}"),
+                _set(*to_group, PROTOCOL, NUMBER)._replace(**denied),  # type: ignore[arg-type]
+            ),
             f"denied{version}": _set(PORT, CLASS, address, PROTOCOL, NUMBER)._replace(**denied),  # type: ignore[arg-type]
             f"denied_portless{version}": _set(PORT, CLASS, address, PROTOCOL)._replace(**denied),  # type: ignore[arg-type]
         }
@@ -228,19 +244,46 @@ _ROLE = """
 		$device . $cls . meta l4proto . $server_port @m_ports_$opened $cls set $passes return
 		$device . $cls @m_all_$opened $cls set $passes return
 		$device . $cls . meta l4proto . $server_port & $block @m_blocks_$opened $cls set $passes return
+		$device . $cls . meta l4proto . $server_port & 0 @m_ports_$opened $cls set $passes return
 		$icmp type $echo $device . $cls @m_pings_$opened $cls set $passes
 	}
 
+	chain m_guess_$role {
+		$device != @m_isolated_$opened return
+		$device @m_enforced_$opened return
+		$server_port >= 32768 $client_port < 32768 return
+		jump m_ask_$role
+		$cls != $passes jump m_deny_$role
+	}
+
 	chain m_deny_$role {
+		$device . $to_group @m_group_all$v $cls set $passes return
+		$device . $to_group . meta l4proto . th dport @m_group_ports$v $cls set $passes return
+		$device . $to_group . meta l4proto . th dport & 0 @m_group_ports$v $cls set $passes return
+		$device . $to_group . meta l4proto . th dport & $block @m_group_blocks$v $cls set $passes return
 		$cls set 0:$audited
 		$device @m_enforced_$opened $cls set 0:$dropped
 		update @m_totals { $cls }
-		meta l4proto $ported update @m_denied$v { $device . $cls . $peer . meta l4proto . $server_port }
-		meta l4proto != $ported update @m_denied_portless$v { $device . $cls . $peer . meta l4proto }
+		jump m_record_$role
 		$cls 0:$audited $cls set $passes return
 		$device != @m_rejecting_$opened drop
 	}
+
+	chain m_record_$role {
+		[in request] $flooded $cls 0:$audited goto m_audited_group$v
+		[in request] $flooded goto m_dropped_group$v
+		meta l4proto $ported update @m_denied$v { $device . $cls . $peer . meta l4proto . $server_port }
+		meta l4proto != $ported update @m_denied_portless$v { $device . $cls . $peer . meta l4proto }
+	}
 """
+
+_GROUP = """
+	chain m_$name$v {
+		meta l4proto $ported update @m_$name$v { $key . th dport } return
+		update @m_$name$v { $key . th dport & 0 }
+	}
+"""
+_PORTED = "{ tcp, udp, sctp }"
 
 
 def _role(way: str, version: int, opened: str) -> str:
@@ -251,7 +294,10 @@ def _role(way: str, version: int, opened: str) -> str:
         all=f"{ALL_PEERS[version]:x}",
         block=0x10000 - BLOCK_PORTS,
         echo="echo-request" if opened == way else "echo-reply",
-        ported="{ tcp, udp, sctp }",
+        client_port="th sport" if opened == way else "th dport",
+        to_group=f"ether saddr . {words(way, version)['ip']} daddr",
+        flooded="ether daddr & 01:00:00:00:00:00 == 01:00:00:00:00:00",
+        ported=_PORTED,
         audited=OUTCOMES[opened, True],
         dropped=OUTCOMES[opened, False],
     )
@@ -270,6 +316,11 @@ def _bridge_chains() -> str:
         judged_out=barrier.JUDGED_OUT,
         accepted_out=barrier.ACCEPTED_OUT,
     )
+    for version in VERSIONS:
+        said = words(IN, version)
+        key = f"oifname . ether saddr . {said['ip']} daddr . meta l4proto"
+        for name in ("audited_group", "dropped_group"):
+            text += render(_GROUP, said, name=name, key=key, ported=_PORTED)
     for way in BACK:
         text += render(_WAY, words(way, 4), udp4=words(way, 4)["flow"])
         for version in VERSIONS:

@@ -14,7 +14,7 @@ from collections.abc import Hashable, Iterable, Iterator, Mapping, Set
 from typing import Generic, NamedTuple, TypeVar
 
 from meshd.model import Network, NetworkId, Subnet
-from meshd.plan.elements import PROTOCOLS, Element, Elements
+from meshd.plan.elements import Element, Elements
 from meshd.plan.rulesets import Ruleset
 from meshd.policy.chains import ALL_PEERS, BLOCK_PORTS, FIRST_CLASS, IN, OUT
 from meshd.policy.decide import Policy
@@ -387,8 +387,10 @@ class NetworkElements:
         elif ports.protocol == ICMP:
             found.append(key(f"pings_{way}", port, number))
         else:
-            start = key(f"ports_{way}", port, number, PROTOCOLS[ports.protocol], 0).key[: -_NUMBER.size]
-            for name, first in _port_keys(ports, peers.targets if way == OUT else None):
+            start = key(f"ports_{way}", port, number, ports.protocol_number(peers.version), 0).key[
+                : -_NUMBER.size
+            ]
+            for name, first in port_keys(ports, peers.targets if way == OUT else None):
                 found.append(Element(f"{name}_{way}", start + _NUMBER.pack(first)))
         return dict.fromkeys(found, b"")
 
@@ -409,7 +411,7 @@ def _terms(peers: tuple[Peer, ...]) -> set[str]:
     return {HOST.value} if first.role is Role.HOST else {*first.names, *first.labels}
 
 
-def _port_keys(ports: Ports, targets: Targets | None) -> Iterator[tuple[str, int]]:
+def port_keys(ports: Ports, targets: Targets | None) -> Iterator[tuple[str, int]]:
     """Yield (set name, port number) for each nftables set element needed to allow a TCP or UDP port range.
 
     If the destination is a service, ``targets`` maps the service's ports to its backends' ports. ``ports``

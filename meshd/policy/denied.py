@@ -1,39 +1,40 @@
-"""Collects the denied flows from all hosts' kernel counters, and resolves their addresses to names."""
+"""Collects the denied flows from all hosts' histories, each with the rule that would allow it."""
 
-from collections import Counter
-from collections.abc import Iterator
+import time
+from collections.abc import Hashable, Iterator, Sequence
 from typing import Literal
 
 import msgspec
+import trio
 
 from meshd.model import NetworkId, text_ip
 from meshd.policy import propagation, requests
-from meshd.policy.decide import EGRESS, Policy, decide
-from meshd.policy.domains import DomainRules
-from meshd.policy.enforce import Enforcer
-from meshd.policy.examine import Party, selector_for
-from meshd.policy.peers import Role, address_peer, endpoint_peer
+from meshd.policy.flowends import FlowEnds
+from meshd.policy.history import End, Flow, Seen
+from meshd.policy.peers import Role, endpoint_peer
+from meshd.policy.recorder import AT_ONCE, Recorder
 from meshd.policy.records import Policies
-from meshd.policy.selectors import ICMP, OUTSIDE, SCTP, TCP, UDP, Ports
-from meshd.policy.tables import Denied
+from meshd.policy.selectors import OUTSIDE, Ports
+from meshd.policy.suggest import Suggester
 from meshd.runtime.cluster import Cluster
-from meshd.runtime.tables import Tables
-from meshd.state.internet import host_addresses
+from meshd.state.labels import Labels
 
 QUERY = "policy-denied"
-FLOWS_MAX = 2000  # limit on the flows that one host reports; a port scan produces far more
-# If more external addresses than this are denied on one TCP or UDP port, meshd suggests one rule for the
-# selector `outside` instead of a rule for each address.
+# If more outside addresses than this are denied on one port, meshd also offers one rule for `outside`.
 CALLERS_MAX = 3
 
 
 class DeniedFlow(msgspec.Struct, frozen=True, rename={"source": "from", "destination": "to"}):
     """A flow that no rule allowed, with its packet count.
 
-    ``from`` and ``to`` are each an endpoint's or service's name, an address, or the word "host". The field
-    ``host`` names the host that counted the packets. ``direction`` says whether ingress or egress isolation
-    denied them. ``remedy`` is the command that would allow the flow from ``from_selector`` to
-    ``to_selector``. It is empty if an endpoint no longer exists.
+    ``from`` and ``to`` are each an endpoint's or service's name, an address, or the word "host".
+    ``from_labels`` and ``to_labels`` are the labels that they had at the time. The field ``host`` names the
+    host that counted the packets. ``direction`` says whether ingress or egress isolation denied them.
+    ``first_seen`` and ``last_seen`` are Unix times, or null if that host runs an earlier version.
+
+    ``remedy`` is the command that would allow the flow. It is empty if no selector fits one of the ends.
+    If many outside addresses used the same port, ``from_selector`` or ``to_selector`` is "outside", and
+    ``wider_remedy`` is the command that would allow every outside address.
     """
 
     network: str
@@ -47,6 +48,11 @@ class DeniedFlow(msgspec.Struct, frozen=True, rename={"source": "from", "destina
     from_selector: str
     to_selector: str
     remedy: str
+    wider_remedy: str = ""
+    from_labels: Labels = ()
+    to_labels: Labels = ()
+    first_seen: float | None = None
+    last_seen: float | None = None
 
 
 class Denials(msgspec.Struct, frozen=True):
@@ -57,11 +63,15 @@ class Denials(msgspec.Struct, frozen=True):
 
 
 async def collect(cluster: Cluster, network: NetworkId | None) -> Denials:
-    """Collect the denied flows of ``network``, or of all isolated networks, from their hosts."""
+    """Collect the denied flows of ``network``, or of all isolated networks.
+
+    All hosts are asked, because a host keeps the flows of endpoints that have ended.
+    """
     policies = cluster.part(Policies).networks
-    isolated = [id_ for id_, policy in policies.items() if policy.isolations and network in (None, id_)]
-    hosts = {host for id_ in isolated for host in cluster.endpoints.hosts_on(id_)}
-    hosts &= propagation.policy_hosts(cluster)
+    isolated = any(policy.isolations and network in (None, id_) for id_, policy in policies.items())
+    hosts = propagation.policy_hosts(cluster) if isolated else set()
+    if network is not None and cluster.networks[network].driver == "bridge":
+        hosts &= {cluster.me}
     answers = await propagation.ask_each(cluster, hosts, QUERY, network, Denials)
     flows = [flow for each in answers.values() for flow in each.flows]
     warnings = sorted(warning for each in answers.values() for warning in each.warnings)
@@ -71,87 +81,92 @@ async def collect(cluster: Cluster, network: NetworkId | None) -> Denials:
 
 
 def _rank(flow: DeniedFlow) -> tuple[object, ...]:
-    return -flow.packets, *msgspec.structs.astuple(flow)
+    return -flow.packets, flow.network, flow.source, flow.destination, flow.port, flow.direction, flow.host
 
 
 async def answer(cluster: Cluster, body: bytes) -> Denials:
     """Report this host's denied flows, except those that the policy allows by now."""
-    wanted, host = msgspec.json.decode(body, type=bytes | None), cluster.host_name(cluster.me)
-    counted: dict[NetworkId, list[Denied]] = {}
-    everything = sorted(await cluster.part(Enforcer).denied(), key=lambda each: -each.packets)
-    for each in everything:
-        endpoint = cluster.endpoints.get(each.endpoint_id)
-        if (
-            endpoint is not None
-            and endpoint.network in cluster.networks
-            and wanted in (None, endpoint.network)
-        ):
-            counted.setdefault(endpoint.network, []).append(each)
-    packets: Counter[DeniedFlow] = Counter()
-    warnings = []
-    for network, entries in counted.items():
-        for flow, count in _named(cluster, network, entries):
-            if len(packets) == FLOWS_MAX:
-                warnings = [f"{host} has more denied flows than the {FLOWS_MAX} that are listed"]
-                break
-            packets[flow] += count
-    return Denials(
-        [msgspec.structs.replace(flow, packets=count) for flow, count in packets.items()], warnings
+    wanted, recorder = msgspec.json.decode(body, type=bytes | None), cluster.part(Recorder)
+    await recorder.read()
+    async with recorder.lock:
+        kept, gaps = [*recorder.history.flows.items(), *recorder.waiting], dict(recorder.history.gaps)
+    by_network: dict[NetworkId, list[tuple[Flow, Seen]]] = {}
+    for flow, seen in kept:
+        if wanted in (None, flow.network):
+            by_network.setdefault(flow.network, []).append((flow, seen))
+    # The IPv4 and IPv6 flows between the same two names compare equal, so their counts are added.
+    shown: dict[DeniedFlow, Seen] = {}
+    for network, flows in by_network.items():
+        for number, (each, seen) in enumerate(_still_denied(cluster, network, flows), 1):
+            if each is not None:
+                shown[each] = seen.plus(shown.get(each))
+            if not number % AT_ONCE:
+                await trio.lowlevel.checkpoint()
+    host = cluster.host_name(cluster.me)
+    warnings = [
+        f"{host} had no room for some denied flows of {cluster.networks.shown(id_)}, "
+        f"last on {time.strftime('%Y-%m-%d at %H:%M UTC', time.gmtime(at))}, so the list may be incomplete"
+        for id_, at in gaps.items()
+        if wanted in (None, id_) and id_ in cluster.networks
+    ]
+    counted = (
+        msgspec.structs.replace(
+            each, packets=seen.packets, first_seen=round(seen.first, 3), last_seen=round(seen.last, 3)
+        )
+        for each, seen in shown.items()
     )
+    return Denials([*counted], warnings)
 
 
-def _named(cluster: Cluster, network: NetworkId, entries: list[Denied]) -> Iterator[tuple[DeniedFlow, int]]:
-    """Yield each flow that is still denied, with names in place of its addresses, and its packet count.
-
-    The IPv4 and IPv6 flows between the same two names compare equal, so the caller can add their counts.
-    """
-    policy, shown = cluster.part(Policies).of(network), cluster.networks.shown(network) or ""
-    others = _parties(cluster, network, policy, {each.peer_ip for each in entries})
-    outsiders = Counter(
-        (each.endpoint_id, each.direction, each.protocol, each.port)
-        for each in entries
-        if others[each.peer_ip].peer.role is Role.OUTSIDE
-    )
-    for each in entries:
-        endpoint, other = cluster.endpoints[each.endpoint_id], others[each.peer_ip]
-        own_ip = next((ip for ip in endpoint.ips if len(ip) == len(each.peer_ip)), b"")
-        own = Party(endpoint.name, endpoint_peer(endpoint, own_ip))
-        if each.direction == EGRESS and (
-            names := cluster.part(DomainRules).names(each.endpoint_id, each.peer_ip)
-        ):
-            other = other._replace(peer=other.peer._replace(domains=names))
-        source, destination = (own, other) if each.direction == EGRESS else (other, own)
-        service = policy.services.get(destination.service)
-        port = service.targets.get((each.protocol, each.port), each.port) if service else each.port
-        verdict = decide(policy, source.peer, destination.peer, each.protocol, port)
-        if each.direction not in verdict.dropped + verdict.audited:
+def _still_denied(
+    cluster: Cluster, network: NetworkId, flows: Sequence[tuple[Flow, Seen]]
+) -> Iterator[tuple[DeniedFlow | None, Seen]]:
+    """Describe each of a network's flows, or yield None for it if the policy no longer denies it."""
+    running = (endpoint_peer(cluster.endpoints[id_]) for id_ in cluster.endpoints.on(network))
+    ended = [end.peer() for on, end, _ in cluster.part(Recorder).history.ended.values() if on == network]
+    ended += map(End.peer, {end for flow, _ in flows for end in (flow.source, flow.destination)})
+    suggester, ends = Suggester(cluster.part(Policies).of(network), [*running, *ended]), FlowEnds(cluster)
+    callers: dict[Hashable, set[Labels]] = {}
+    outsiders: dict[Hashable, set[bytes | None]] = {}
+    for flow, _ in flows:
+        callers.setdefault(_call(flow), set()).add(flow.source.labels)
+        for end in (flow.source, flow.destination):
+            if end.role is Role.OUTSIDE:
+                outsiders.setdefault(_own_port(flow), set()).add(end.ip)
+    shown, host = cluster.networks.shown(network) or "", cluster.host_name(cluster.me)
+    for flow, seen in flows:
+        if not ends.is_denied(flow):
+            yield None, seen
             continue
-        ends = [selector_for(party.peer, policy) for party in (source, destination)]
-        many = outsiders[each.endpoint_id, each.direction, each.protocol, each.port] > CALLERS_MAX
-        if many and other.peer.role is Role.OUTSIDE:
-            ends[other is destination] = str(OUTSIDE)
-        ports = [str(Ports(each.protocol, port, port))] if each.protocol in (TCP, UDP, SCTP, ICMP) else []
-        flow = DeniedFlow(
-            shown, source.name, destination.name, str(Ports(each.protocol, each.port, each.port)), 0,
-            "audit" if each.audit else "dropped", "egress" if each.direction == EGRESS else "ingress",
-            cluster.host_name(cluster.me), ends[0], ends[1],
-            requests.allow_command(shown, ends[0], ends[1], ports) if all(ends) else "",
+        source, destination = flow.source, flow.destination
+        group = text_ip(flow.group) if flow.group else ""
+        exact = (
+            suggester.caller(source.peer(), callers[_call(flow)]),
+            group or suggester.called(destination.peer(), flow.protocol, flow.target),
+        )
+        many = len(outsiders.get(_own_port(flow), ())) > CALLERS_MAX
+        wide = tuple(
+            str(OUTSIDE) if many and end.role is Role.OUTSIDE else selector
+            for end, selector in zip((source, destination), exact, strict=True)
+        )
+        ports = [str(Ports(flow.protocol, flow.target, flow.target))]
+        described = DeniedFlow(
+            shown, source.name, group or destination.name, str(Ports(flow.protocol, flow.port, flow.port)), 0,
+            "audit" if flow.audit else "dropped", flow.direction, host, wide[0], wide[1],
+            requests.allow_command(shown, *exact, ports) if all(exact) else "",
+            requests.allow_command(shown, wide[0], wide[1], ports) if all(wide) and wide != exact else "",
+            source.labels, () if group else destination.labels,
         )  # fmt: skip
-        yield flow, each.packets
+        yield described, seen
 
 
-def _parties(tables: Tables, network: NetworkId, policy: Policy, ips: set[bytes]) -> dict[bytes, Party]:
-    """Identify what each address belongs to: a service, an endpoint, a host or something else."""
-    found: dict[bytes, Party] = {}
-    for name, service in policy.services.items():
-        found |= {ip: Party(name, service.peer(ip), name) for ip in ips.intersection(service.ips)}
-    for id_ in tables.endpoints.on(network):
-        endpoint = tables.endpoints[id_]
-        found |= {
-            ip: Party(endpoint.name, endpoint_peer(endpoint, ip)) for ip in ips.intersection(endpoint.ips)
-        }
-    hosts = host_addresses(tables.hosts.values())
-    for ip in ips - found.keys():
-        peer = address_peer(tables.networks[network], ip, hosts)
-        found[ip] = Party(peer.role.value if peer.role is Role.HOST else text_ip(ip), peer)
-    return found
+def _call(flow: Flow) -> Hashable:
+    """Return what a flow's source has called."""
+    end = flow.destination
+    return flow.group or (end.role, end.name, end.labels), flow.protocol, flow.target
+
+
+def _own_port(flow: Flow) -> Hashable:
+    """Return the isolated endpoint of a flow, with the flow's direction and port."""
+    own = flow.source if flow.direction == "egress" else flow.destination
+    return own.name, flow.direction, flow.protocol, flow.port

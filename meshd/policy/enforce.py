@@ -1,4 +1,4 @@
-"""Feeds record changes to the policy's nftables table, and reads back what the kernel has denied."""
+"""Feeds record changes to the policy's nftables table, and counts what the kernel has denied."""
 
 import contextlib
 import sys
@@ -13,11 +13,10 @@ from meshd.errors import KernelError
 from meshd.feature import Feature
 from meshd.model import Endpoint, Grant, Isolation, Kind, text_id
 from meshd.plan import names
-from meshd.plan.elements import Element, Usage
 from meshd.policy.chains import OUTCOMES, OVERFLOW
 from meshd.policy.connections import Connections
 from meshd.policy.records import Policies
-from meshd.policy.tables import DENIED_SETS, DIRECTIONS, Denied, PolicyTables, parse_denied
+from meshd.policy.tables import DIRECTIONS, PolicyTables
 from meshd.policy.tracker import Tracker
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.hooks import Hooks, Job
@@ -50,13 +49,6 @@ class Enforcer:
         The kernel's counters are read periodically (``maintain``), so the numbers lag behind.
         """
         return {(DIRECTIONS[way], audit): self._totals[number] for (way, audit), number in OUTCOMES.items()}
-
-    async def denied(self) -> list[Denied]:
-        """Return the flows of local endpoints that were denied within the last hour. Raises KernelError."""
-        found: dict[Element, Usage] = {}
-        for name in DENIED_SETS if self.tables.ports else ():
-            found |= await self._cluster.reconciler.learned(self.tables, name)
-        return [*parse_denied(found, {port.name: id_ for id_, port in self.tables.ports.items()})]
 
     async def maintain(self) -> None:
         """Remove deleted bridge ports from the nftables sets, read the drop counters, and update the alarms.

@@ -9,11 +9,9 @@ from meshd.model import Endpoint, Network, text_ip
 from meshd.policy.decide import EGRESS, INGRESS, Policy, Verdict, decide
 from meshd.policy.peers import Peer, Role, address_peer, endpoint_peer
 from meshd.policy.selectors import (
-    HOST,
     ICMP,
     INTERNET,
     INTERNET_WORD,
-    KEYWORDS,
     TCP,
     UDP,
     Form,
@@ -26,9 +24,6 @@ from meshd.policy.selectors import (
 )
 from meshd.services.spec import port_maps
 from meshd.state.internet import NOT_PUBLIC
-
-APP_LABELS = ("app", "app.kubernetes.io/name")
-"""A suggested rule selects an endpoint by one of these labels, if it has one, to cover its replicas too."""
 
 _Prefix = ipaddress.IPv4Network | ipaddress.IPv6Network
 _EVERYWHERE = {4: ipaddress.ip_network("0.0.0.0/0"), 6: ipaddress.ip_network("::/0")}
@@ -243,6 +238,8 @@ class Scene(NamedTuple):
                 for each in policy.ports_between(caller, called):
                     if each.first:
                         flows |= {(each.protocol, each.first), (each.protocol, min(each.last + 1, 65535))}
+                    elif each.protocol:
+                        flows.add((each.protocol, 0))
         return [
             Ports(protocol, port, port) for protocol, port in sorted(flows) if asked.covers(protocol, port)
         ]
@@ -261,33 +258,6 @@ def _imagined(selector: Selector) -> Party:
     else:
         peer = Peer(Role.ENDPOINT, names=(selector.value,))
     return Party(selector.value, peer, imagined=True)
-
-
-def selector_for(peer: Peer, policy: Policy) -> str:
-    """Return the best selector for one end of a flow in a suggested rule, or "" if none is safe."""
-    if peer.role is Role.HOST:
-        return str(HOST)
-    if peer.role in (Role.OUTSIDE, Role.DAEMON):
-        return text_ip(peer.ip)
-    if peer.role is Role.UNKNOWN:
-        return ""  # the address is unassigned, so a rule for it would apply to its next holder
-    selected = (each.backends for each in policy.services.values() if matches(each.backends, peer))
-    if (backends := max(selected, key=lambda each: (len(each.value), each), default=None)) is not None:
-        return _unambiguous(backends, policy)
-    for label in peer.labels:
-        if label.partition("=")[0] in APP_LABELS:
-            return label
-    return _unambiguous(Selector(Form.NAME, peer.names[0]), policy) if peer.names else ",".join(peer.labels)
-
-
-def _unambiguous(selector: Selector, policy: Policy) -> str:
-    """Return a selector's text, with the prefix "name:" only if the bare name would be ambiguous."""
-    name = selector.value
-    service = policy.services.get(name)
-    differs = service is not None and (
-        service.backends != selector or any(port != target for (_, port), target in service.targets.items())
-    )
-    return str(selector) if differs or name in (*KEYWORDS, INTERNET_WORD) or name[0].isdigit() else name
 
 
 def explain(outcome: Outcome) -> str:

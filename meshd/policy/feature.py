@@ -9,9 +9,10 @@ from meshd.policy.apply import routes as apply
 from meshd.policy.editor import Editor
 from meshd.policy.enforce import Enforcer
 from meshd.policy.metrics import METRICS
+from meshd.policy.recorder import Recorder
 from meshd.policy.records import Policies
 from meshd.policy.routes import ROUTES
-from meshd.policy.served import served
+from meshd.policy.served import owner_labels, served
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.hooks import Hooks, Job
 from meshd.services.dataplane import DataPlane
@@ -20,11 +21,15 @@ from meshd.state.store import Change
 
 
 def _hooks(cluster: Cluster) -> Hooks:
-    policies = Policies()
+    policies, recorder = Policies(), Recorder(cluster)
 
     def index_service(change: Change) -> None:
         if isinstance(now := change.body, Service):
-            policies.put_service(now.network, now.name, served(now.name, settings_of(now), now.ips))
+            policies.put_service(
+                now.network,
+                now.name,
+                served(now.name, settings_of(now), now.ips)._replace(owner=owner_labels(now)),
+            )
         elif isinstance(gone := change.former, Service):
             policies.put_service(gone.network, gone.name, None)
 
@@ -35,15 +40,20 @@ def _hooks(cluster: Cluster) -> Hooks:
         return "" if error is None else error.what
 
     return Hooks(
-        parts=[policies, Editor(cluster, policies)],
+        parts=[policies, Editor(cluster, policies), recorder],
         index={
             **dict.fromkeys(records.KINDS, policies.follow),
             **dict.fromkeys((Kind.SERVICE, Kind.LOCAL_SERVICE), index_service),
         },
-        on_record=dict.fromkeys(records.KINDS, partial(_publish, cluster)),
+        on_record={
+            **dict.fromkeys(records.KINDS, partial(_publish, cluster)),
+            **dict.fromkeys((Kind.ENDPOINT, Kind.LOCAL_ENDPOINT), recorder.endpoint_changed),
+        },
+        tasks=[recorder.run],
         jobs=[
             Job(partial(enforceable.update_alarms, cluster, policies)),
             Job(partial(barrier.update_alarm, cluster)),
+            Job(recorder.read),
         ],
         queries={
             propagation.QUERY: partial(propagation.answer, cluster, programmed),

@@ -20,7 +20,7 @@ NETWORK = Query("network", "Only this network.")
 TEST = (
     Query("from", "The selector of the side that opens the connection.", required=True),
     Query("to", "The selector of the other side.", required=True),
-    Query("port", "PORT[-PORT][/udp|/sctp] or icmp. By default, all traffic."),
+    Query("port", "PORT[-PORT][/udp|/sctp], icmp or PROTOCOL/ip. By default, all traffic."),
     Query("network", "The network, if the two selectors leave it open."),
 )
 FUTURE = Query("future", "1: a selector may stand for an endpoint that is not running.", SWITCH)
@@ -38,7 +38,7 @@ class IsolateRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class AllowRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True, rename=FROM_TO):
-    """A rule. Each port is PORT[-PORT][/udp|/sctp] or icmp. Without ports, the rule allows all traffic.
+    """A rule. Each port is PORT[-PORT][/udp|/sctp], icmp or PROTOCOL/ip. Without ports, it allows all.
 
     ``except`` lists the addresses or CIDRs that the selector internet leaves out.
     """

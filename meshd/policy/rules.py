@@ -23,12 +23,15 @@ class Served(NamedTuple):
     backends: Selector  # the selector that matches the service's backends, by labels or by name
     targets: Mapping[tuple[str, int], int]  # (protocol, the service's port) -> the backends' port
     ips: tuple[bytes, ...] = ()  # the service's addresses
+    # The project and service labels of the Compose containers that have declared it. A rule for those labels
+    # covers the service's addresses too, so it needs no name, which other projects may have as an alias.
+    owner: tuple[str, ...] = ()
 
     def peer(self, ip: bytes = b"") -> Peer:
         """Describe the service's address as one end of a flow, with the name or labels of its backends."""
         if self.backends.form is Form.LABELS:
             return Peer(Role.SERVICE, ip, labels=tuple(self.backends.value.split(",")))
-        return Peer(Role.SERVICE, ip, names=(self.backends.value,))
+        return Peer(Role.SERVICE, ip, names=(self.backends.value,), labels=self.owner)
 
 
 def expand(rule: Rule, services: Mapping[str, Served]) -> frozenset[Permit]:

@@ -13,7 +13,7 @@ from meshd.networks import networks
 from meshd.plan.firewall import isolates_ports
 from meshd.policy import domains, propagation, requests, spelling
 from meshd.policy.decide import Policy
-from meshd.policy.examine import Outcome, Party, Scene, explain, imagined_note, selector_for, short_id
+from meshd.policy.examine import Outcome, Party, Scene, explain, imagined_note, short_id
 from meshd.policy.newrules import CAPABILITY
 from meshd.policy.peers import Role, address_peer, endpoint_peer
 from meshd.policy.records import Entry, Policies
@@ -32,6 +32,7 @@ from meshd.policy.selectors import (
     parse_selector,
     prefix_of,
 )
+from meshd.policy.suggest import Suggester
 from meshd.policy.unmatched import advice, no_match, shadowed, unmatched
 from meshd.runtime.cluster import Cluster
 from meshd.services.table import ServiceTable
@@ -251,11 +252,12 @@ def _judgement(
     if note := imagined_note([worst]):
         reason += f" ({note})"
     # The suggested rule covers the whole address or port range that was asked about, not just the sample.
+    known = (endpoint_peer(cluster.endpoints[each]) for each in cluster.endpoints.on(id_))
+    suggester = Suggester(scene.policy, known if verdict.dropped or verdict.audited else ())
+    chosen = suggester.caller(worst.source.peer), suggester.called(worst.destination.peer, *worst.ports[:2])
     ends = [
-        spelling.of_selector(end)
-        if party.peer.role is Role.OUTSIDE and end
-        else selector_for(party.peer, scene.policy)
-        for party, end in zip(worst[:2], asked, strict=True)
+        spelling.of_selector(end) if party.peer.role is Role.OUTSIDE and end else selector
+        for party, end, selector in zip(worst[:2], asked, chosen, strict=True)
     ]
     port = worst.ports if ports.protocol and ports.first == ports.last else ports
     if (verdict.dropped or verdict.audited) and all(ends):

@@ -14,6 +14,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple, TypeVar
 
 from meshd.errors import BadRequest
+from meshd.plan.elements import PROTOCOL_NAMES, PROTOCOLS
 from meshd.policy.peers import Peer, Role
 from meshd.state import labels
 
@@ -34,6 +35,7 @@ FORMS = (
 _NAME = re.compile(r"[a-z0-9_][a-z0-9_.-]{0,62}")
 _NUMERIC = re.compile(r"[0-9]+(\.[0-9]*)+")  # a mistyped address must not pass as a name
 _PORTS = re.compile(r"([0-9]{1,5})(?:-([0-9]{1,5}))?(?:/(tcp|udp|sctp))?")
+_PROTOCOL = re.compile(r"([0-9]{1,5})/ip")
 _DNS_LABEL = re.compile(r"[a-z0-9_]([a-z0-9_-]{0,61}[a-z0-9_])?")
 _Prefix = ipaddress.IPv4Network | ipaddress.IPv6Network
 
@@ -95,6 +97,11 @@ def parse_selector(text: str) -> Selector:
     if not _NAME.fullmatch(name):
         raise BadRequest(f"{text[:80]!r} is not a selector", FORMS)
     return Selector(Form.NAME_OR_SERVICE if name == lower else Form.NAME, name)
+
+
+def is_name(text: str) -> bool:
+    """Return whether a selector can hold this name of an endpoint."""
+    return bool(_NAME.fullmatch(text))
 
 
 def _parse_domain(text: str) -> str:
@@ -200,6 +207,7 @@ class SelectorIndex:
         self._lengths: Counter[tuple[int, int]] = Counter()
         self.internet: Counter[Selector] = Counter()  # the INTERNET selectors, which differ in exceptions
         self.domains: Counter[Selector] = Counter()  # the DOMAIN selectors
+        self.multicast: Counter[Selector] = Counter()  # the selectors of single multicast addresses
 
     def __iter__(self) -> Iterator[Selector]:
         return iter(self._uses)
@@ -213,6 +221,8 @@ class SelectorIndex:
         if selector.form is Form.PREFIX:
             prefix = prefix_of(selector)
             _count(self._lengths, (prefix.version, prefix.prefixlen), change)
+            if prefix.is_multicast and prefix.num_addresses == 1:
+                _count(self.multicast, selector, change)
         elif selector.form is Form.INTERNET:
             _count(self.internet, selector, change)
         elif selector.form is Form.DOMAIN:
@@ -253,19 +263,32 @@ def _count(counter: Counter[K], key: K, change: int) -> None:
 
 
 TCP, UDP, SCTP, ICMP = "tcp", "udp", "sctp", "icmp"
+_PROTOCOL_NAMES = {**PROTOCOL_NAMES, 1: ICMP, 58: ICMP}
+
+
+def protocol_name(number: int) -> str:
+    """Return an IP protocol as ``Ports`` holds it."""
+    return _PROTOCOL_NAMES.get(number, str(number))
 
 
 class Ports(NamedTuple):
     """A protocol and a range of destination ports. ``str()`` gives the canonical text."""
 
-    protocol: str  # TCP, UDP, SCTP, ICMP (echo requests, in both families), or "" for all traffic
+    # TCP, UDP, SCTP, ICMP (echo requests, in both families), another IP protocol's number, or "" for all.
+    protocol: str
     first: int = 0  # the first port; 0 if the protocol has no ports
     last: int = 0
 
     def __str__(self) -> str:
         if not self.first:
-            return self.protocol or "all"
+            return f"{self.protocol}/ip" if self.protocol.isdecimal() else self.protocol or "all"
         return f"{self.first}{f'-{self.last}' if self.last != self.first else ''}/{self.protocol}"
+
+    def protocol_number(self, version: int) -> int:
+        """Return the protocol's number in the header of an IP version."""
+        if self.protocol == ICMP:
+            return 1 if version == 4 else 58
+        return PROTOCOLS.get(self.protocol) or int(self.protocol)
 
     def covers(self, protocol: str, port: int) -> bool:
         """Return whether this range includes a protocol and destination port. ``port`` is 0 for ICMP."""
@@ -276,9 +299,18 @@ ALL_PORTS = Ports("")
 
 
 def parse_port(text: str) -> Ports:
-    """Parse PORT[-PORT][/tcp|/udp|/sctp] or icmp. Raises BadRequest."""
+    """Parse PORT[-PORT][/tcp|/udp|/sctp], icmp or PROTOCOL/ip. Raises BadRequest."""
     if text.lower() == ICMP:
         return Ports(ICMP)
+    if found := _PROTOCOL.fullmatch(text.lower()):
+        if int(found[1]) > 255:
+            raise BadRequest(
+                f"{text} is not an IP protocol", "its number is at most 255, as in 47/ip for GRE"
+            )
+        if not (name := protocol_name(int(found[1]))).isdecimal():
+            example = ICMP if name == ICMP else f"1-65535/{name}"
+            raise BadRequest(f"{text} is {name.upper()}, which is written by name", f"write {example}")
+        return Ports(name)
     if found := _PORTS.fullmatch(text.lower()):
         first, last = int(found[1]), int(found[2] or found[1])
         if 1 <= first <= last <= 65535:

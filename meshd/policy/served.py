@@ -1,8 +1,10 @@
 """Extracts what network policy needs to know about a service: its backends, ports and addresses. No I/O."""
 
+from meshd.model import Service
 from meshd.policy.rules import Served
 from meshd.policy.selectors import Form, Selector
 from meshd.services import spec
+from meshd.state import compose
 
 
 def served(name: str, settings: spec.Settings, ips: tuple[bytes, ...] = ()) -> Served:
@@ -10,3 +12,9 @@ def served(name: str, settings: spec.Settings, ips: tuple[bytes, ...] = ()) -> S
     labels = ",".join(sorted(settings.selector))
     targets = {(each.protocol, each.port): each.target for each in spec.port_maps(settings.ports)}
     return Served(Selector(Form.LABELS, labels) if labels else Selector(Form.NAME, name), targets, ips)
+
+
+def owner_labels(service: Service) -> tuple[str, ...]:
+    """Return the labels of the Compose service that has declared a service, or () if none has."""
+    project, _, name = ("" if service.selector else service.owner).partition("/")
+    return (f"{compose.PROJECT}={project}", f"{compose.SERVICE}={name}") if project else ()

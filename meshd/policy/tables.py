@@ -3,16 +3,15 @@
 import contextlib
 import ipaddress
 import itertools
-import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Set
 from typing import NamedTuple
 
 from meshd.model import Attachment, Endpoint, EndpointId, HostId, Network, NetworkId
 from meshd.plan import names
-from meshd.plan.elements import Element, Elements, Usage, key_fields
+from meshd.plan.elements import Element, Elements, key_fields
 from meshd.plan.rulesets import Ruleset
-from meshd.policy import masqueraded
-from meshd.policy.chains import CHAINS, IN, OUT, OUTCOMES, SETS
+from meshd.policy import groups, masqueraded
+from meshd.policy.chains import CHAINS, IN, OUT, SETS
 from meshd.policy.classes import ClassNumbers, Index, NetworkElements, Side, version_of
 from meshd.policy.decide import EGRESS, INGRESS, Mode
 from meshd.policy.lookups import Lookups, Resolved
@@ -241,6 +240,7 @@ class PolicyTables(Ruleset):
                 self._elements.pop(network).clear()
                 for id_ in [*self._callers[network]]:
                     self._put_caller(network, id_, ())
+            self._put_groups(network)
         resolvers = (*names.NAME_SERVERS, *self._resolvers) if self._elements else ()
         if resolvers != self._put_resolvers:
             self._put_resolvers = resolvers
@@ -256,6 +256,18 @@ class PolicyTables(Ruleset):
         restricted = any(side.way == OUT for side in port.sides)
         for ip in ips if restricted else ():
             self._elements[port.network].put_resolved(port.name, ip, lookups[ip] if lookups else Resolved())
+
+    def _put_groups(self, id_: NetworkId) -> None:
+        """Update the nftables set elements for a network's rules to multicast and broadcast addresses."""
+        wanted: Iterable[Element] = ()
+        if id_ in self._elements and id_ in self._networks:
+            endpoints = filter(None, map(self._endpoint, self._all_on(id_)))
+            ports = (self.ports[each].name for each in self._ports_on[id_])
+            wanted = groups.elements(self, self._policies.of(id_), id_, self._networks[id_], endpoints, ports)
+        self.put(("groups", id_), dict.fromkeys(wanted, b""))
+
+    def _all_on(self, network: NetworkId) -> Iterator[EndpointId]:
+        yield from self._on(network, self._endpoints.on(network))
 
     def _resolver_elements(self, resolvers: Iterable[str]) -> Elements:
         found: Elements = {}
@@ -325,7 +337,7 @@ class PolicyTables(Ruleset):
             self._elements[network] = NetworkElements(self, self._numbers, network, policy)
             self._elements[network].put_network(self._networks.get(network))
             self._elements[network].put_hosts(self.host_addresses())
-            for id_ in self._on(network, self._endpoints.on(network)):
+            for id_ in self._all_on(network):
                 self._put_peer(network, id_, self._endpoint(id_))
             for name in policy.services:
                 self._put_service(network, name)
@@ -353,39 +365,8 @@ class PolicyTables(Ruleset):
             self._elements[network].put_peer(name, map(service.peer, service.ips), targets)
 
 
-class Denied(NamedTuple):
-    """A flow of a local endpoint that the policy denied within the last hour, with its packet count."""
-
-    endpoint_id: EndpointId  # the isolated local endpoint
-    direction: str  # INGRESS or EGRESS
-    peer_ip: bytes
-    protocol: str  # "tcp", "udp", "icmp", "sctp", or the number of another IP protocol
-    port: int  # the destination port, or 0
-    packets: int
-    audit: bool  # the packets were delivered, because the isolation is in audit mode
-
-
-DENIED_SETS = ("denied4", "denied6", "denied_portless4", "denied_portless6")
-_PROTOCOLS = {1: "icmp", 6: "tcp", 17: "udp", 58: "icmp", 132: "sctp"}
-_OUTCOME_OF = {number: (DIRECTIONS[way], audit) for (way, audit), number in OUTCOMES.items()}
-
-
 def port_of(element: Element) -> str:
     """Return the bridge port's name in the key of an nftables set element, or "" if the key has none."""
     if SETS[element.set].key[0] != "ifname":
         return ""
     return key_fields(element, SETS)[0].rstrip(b"\0").decode(errors="replace")
-
-
-def parse_denied(found: Mapping[Element, Usage], ports: Mapping[str, EndpointId]) -> Iterator[Denied]:
-    """Decode the nftables set elements in which the kernel has recorded denied flows.
-
-    ``ports`` maps the names of bridge ports to their endpoints. Flows of other bridge ports are skipped.
-    """
-    for element, usage in found.items():
-        if (id_ := ports.get(port_of(element))) is not None and usage.packets:
-            _, outcome, ip, (number,), *port = key_fields(element, SETS)
-            direction, audit = _OUTCOME_OF[int.from_bytes(outcome, sys.byteorder)]
-            protocol = _PROTOCOLS.get(number, str(number))
-            dport = int.from_bytes(b"".join(port), "big")
-            yield Denied(id_, direction, ip, protocol, dport, usage.packets, audit)

@@ -190,6 +190,8 @@ _PACKET = """
 		[out] $own_call @m_open_in$v goto m_own_call$v
 		[out] $any_own_call @m_brief_in$v goto m_own_call$v
 		$device @m_legacy goto m_adopt_$here
+		$device @m_unsure jump m_guess_$request
+		$device @m_unsure jump m_guess_$reply
 		$cls set $passes
 		$device @m_enforced_$way jump m_ask_$request
 		$cls $passes $device @m_enforced_$back jump m_ask_$reply

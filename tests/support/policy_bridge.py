@@ -14,7 +14,7 @@ from meshd.kernel.namespace import Namespace
 from meshd.model import text_mac
 from meshd.plan import names
 from meshd.policy.connections import Connections
-from meshd.policy.tables import DENIED_SETS, parse_denied
+from meshd.policy.deniedsets import DENIED_SETS, parse_denied
 from tests.support.policy import LOCAL, NET, REMOTE, SERVICE, Model, id_of, ips, port
 
 HOST, OUTSIDE = 1, 7
@@ -202,7 +202,5 @@ class Site(Model):
         found = {}
         for name in DENIED_SETS:
             found |= self.host.call(self.in_kernel.counters, name)
-        return {
-            (*each[:5], each.audit): each.packets
-            for each in parse_denied(found, {port(n): id_of(n) for n in LOCAL})
-        }
+        ids, parsed = {port(n): id_of(n) for n in LOCAL}, (parse_denied(*each) for each in found.items())
+        return {(ids[each.device], *each[1:6]): each.packets for each in parsed if each.packets}

@@ -63,7 +63,7 @@ def grouped(entries: list[Record], denied: list[Record], services: Iterable[Reco
         ends = each["from_selector"] or each["from"], each["to_selector"] or each["to"]
         flow = add(each["network"], ends, each["verdict"], [each["port"]])
         flow["packets"] += each["packets"]
-        flow["remedy"] = flow["remedy"] or each["remedy"]
+        flow["remedy"] = flow["remedy"] or each.get("wider_remedy") or each["remedy"]
     for (name, *_), flow in sorted(flows.items(), key=lambda each: VERDICTS.index(each[1]["verdict"])):
         if name in networks:
             ports = [*flow["ports"]]

@@ -1,5 +1,6 @@
 """``meshctl policy``: isolate endpoints, allow traffic between them, and see what was denied."""
 
+import time
 from collections.abc import Iterator
 from functools import partial
 from typing import Any
@@ -11,8 +12,9 @@ from meshctl.errors import EXIT_FAILED, WrongUsage
 from meshctl.group import Group
 from meshctl.listing import Choice, Column, Listing, Record
 from meshctl.output import Invocation
-from meshctl.params import NETWORK, WORD, Name, once
+from meshctl.params import DURATION, NETWORK, WORD, Name, once
 from meshctl.report import created, note, removed, warn
+from meshctl.table import moment
 
 SHORT_ID = 8
 END = Name("endpoints", "services")
@@ -55,6 +57,8 @@ DENIED = Listing(
     Column("VERDICT", "verdict"),
     Column("DIRECTION", "direction"),
     Column("HOST", "host", cut=True),
+    Column("FIRST", lambda flow: moment(flow.get("first_seen"), local=True)),
+    Column("LAST", lambda flow: moment(flow.get("last_seen"), local=True)),
     quiet="FROM",
 )
 
@@ -123,7 +127,8 @@ def isolate(invocation: Invocation, /, select: str | None, reject: bool, **wante
     type=WORD,
     metavar="PORT",
     multiple=True,
-    help="Allow only this port: 5432, 53/udp, 3868/sctp, 8000-8100, or icmp for ping. Repeatable.  "
+    help="Allow only this port: 5432, 53/udp, 3868/sctp, 8000-8100, icmp for ping, or an IP protocol such as "
+    "47/ip. Repeatable.  "
     "[default: all]",
 )
 @click.pass_obj
@@ -179,7 +184,7 @@ def rm(ctx: click.Context, ids: tuple[str, ...]) -> None:
     metavar="PORT",
     multiple=True,
     callback=once("run the command once for each port"),
-    help="The port: 5432, 53/udp, 3868/sctp, 8000-8100, or icmp for ping.  [default: all]",
+    help="The port: 5432, 53/udp, 3868/sctp, 8000-8100, icmp for ping, or 47/ip.  [default: all]",
 )
 @click.option("--network", type=NETWORK, help="The network, if FROM and TO share several.")
 @click.option("--future", is_flag=True, help="Let a selector stand for an endpoint that is not running.")
@@ -207,19 +212,41 @@ def _verdict_lines(found: Record) -> Iterator[str]:
 @policy.command()
 @on_network
 @click.option("--suggest", is_flag=True, help="Print the commands that would allow these flows.")
+@click.option(
+    "--since", type=DURATION, help="Show only flows with a packet in this time, such as 30m or 48h."
+)
 @DENIED.options
-def denied(invocation: Invocation, choice: Choice, network: str | None, suggest: bool) -> None:
+def denied(
+    invocation: Invocation, choice: Choice, network: str | None, suggest: bool, since: float | None
+) -> None:
     """Show who tried to reach whom without a rule, on all hosts.
 
-    The verdict is "dropped", or "audit" if the packets were only counted. A flow is no longer listed once the
-    policy allows it. Review the output of --suggest before you run it: it covers unwanted traffic too.
+    The verdict is "dropped", or "audit" if the packets were only counted. A flow stays listed after its
+    container has ended, until the policy allows it or 35 days have passed. Review the output of --suggest
+    before you run it: it covers unwanted traffic too.
     """
     if suggest and choice.write:
         raise WrongUsage("--suggest cannot be combined with --quiet or --format")
     answer = _warn(invocation.client.get("policy", "denied", network=network))
-    flows = choice.select(answer["flows"])
+    start = 0 if since is None else time.time() - since
+    flows = choice.select(flow for flow in answer["flows"] if (flow.get("last_seen") or start) >= start)
     if suggest:
+        _explain_suggestions(flows)
         commands = [*dict.fromkeys(flow["remedy"] for flow in flows if flow["remedy"])]
         invocation.emit(commands, lambda: commands)
     else:
         DENIED.show_all(invocation, flows, choice)
+
+
+def _explain_suggestions(flows: list[Record]) -> None:
+    """Name the flows for which no command is suggested, and offer wider rules for busy ports."""
+    left = [*dict.fromkeys(f"{flow['from']} to {flow['to']}" for flow in flows if not flow["remedy"])]
+    if left:
+        more = f" and {len(left) - 3} more" if left[3:] else ""
+        warn(
+            f"no rule is suggested for {', '.join(left[:3])}{more}: one end is not a known endpoint, "
+            "or has no name or label that sets it apart"
+        )
+    for command in dict.fromkeys(flow.get("wider_remedy") for flow in flows):
+        if command:
+            note(f"many outside addresses used one port; to allow every outside address instead: {command}")

@@ -148,6 +148,7 @@ def target_of(source: Source, section: Section, present: Present, *, new: bool, 
     meanings = {
         name: served(name, services[name], known[name].ips if name in known else ()) for name in services
     }
+    meanings |= {name: meanings[name]._replace(owner=known[name].owner) for name in meanings if name in known}
     isolations: dict[bytes, Isolation] = {}
     for place, select, ingress, egress, audit, reject in section.isolate:
         with source.at(*place):

@@ -1,6 +1,5 @@
 """Isolating, allowing, testing and listing, on hosts in memory."""
 
-import shlex
 import sys
 
 import pytest
@@ -15,7 +14,6 @@ from meshd.policy.chains import IN, OUTCOMES
 from meshd.policy.editor import Editor
 from meshd.policy.enforce import Enforcer
 from meshd.policy.records import Policies
-from meshd.policy.tables import Denied
 from tests.support.attaching import ask, made
 from tests.support.policy_site import PolicySite
 from tests.support.world import attach
@@ -199,6 +197,8 @@ async def test_a_container_cannot_pass_for_the_host_by_its_interface_name(site):
         ("rules", {"from": "host", "to": "outside"}),
         ("rules", {"from": "a b", "to": "db"}),
         ("rules", {"from": "web", "to": "db", "ports": ["0"]}),
+        ("rules", {"from": "web", "to": "db", "ports": ["6/ip"]}),
+        ("rules", {"from": "web", "to": "db", "ports": ["256/ip"]}),
         ("rules", {"from": "web", "to": "db", "ports": [str(port) for port in range(1, 66)]}),
     ],
 )
@@ -242,57 +242,6 @@ async def test_a_test_needs_known_ends_on_one_network(site):
     with pytest.raises(Conflict, match="not clear"):
         await site.judge("outside", "web", "1")
     assert (await site.ok("GET", "policy/test?from=outside&to=web&network=red"))["network"] == "red"
-
-
-def count(monkeypatch, cluster, *entries):
-    async def denied():
-        return list(entries)
-
-    monkeypatch.setattr(cluster.part(Enforcer), "denied", denied)
-
-
-async def test_denied_flows_are_named_across_hosts_and_the_suggestions_allow_them(site, monkeypatch):
-    one, two = site.world.hosts
-    await site.ok(
-        "POST",
-        "services",
-        {"network": "blue", "name": "sql", "ports": ["5432:15432"], "selector": ["app=db"]},
-    )
-    await site.isolate(ingress=True, egress=True)
-    id_ = {endpoint.name: id_ for id_, endpoint in one.endpoints.items()}
-    ip = {endpoint.name: endpoint.ips[0] for endpoint in one.endpoints.values()}
-    (sql,) = one.part(Policies).of(one.networks.named("blue")).services["sql"].ips
-    visitors = [
-        Denied(id_["web"], "ingress", bytes((192, 0, 2, n)), "tcp", 80, 1, False) for n in range(10, 14)
-    ]
-    count(monkeypatch, one, Denied(id_["web"], "egress", sql, "tcp", 5432, 7, False), *visitors)
-    count(
-        monkeypatch, two,
-        Denied(id_["db"], "ingress", ip["cache"], "icmp", 0, 9, False),
-        Denied(id_["db"], "ingress", bytes((10, 1, 0, 1)), "udp", 161, 5, False),
-        Denied(id_["db"], "ingress", bytes((10, 1, 0, 77)), "tcp", 22, 3, False),
-    )  # fmt: skip
-    flows = (await site.ok("GET", "policy/denied"))["flows"]
-    assert [
-        (flow["from"], flow["to"], flow["port"], flow["packets"], flow["host"]) for flow in flows[:5]
-    ] == [
-        ("cache", "db", "icmp", 9, "host2"),
-        ("web", "sql", "5432/tcp", 7, "host1"),
-        ("host", "db", "161/udp", 5, "host2"),
-        ("10.1.0.77", "db", "22/tcp", 3, "host2"),
-        ("192.0.2.10", "web", "80/tcp", 1, "host1"),
-    ]
-    assert flows[4]["remedy"] == "meshctl policy allow blue --from outside --to app=web --port 80"
-    for remedy in {flow["remedy"] for flow in flows} - {""}:
-        await site.allow(*shlex.split(remedy)[5::2])
-    assert [flow["from"] for flow in (await site.ok("GET", "policy/denied"))["flows"]] == ["10.1.0.77"]
-
-
-async def test_the_list_of_denied_flows_names_a_host_that_did_not_answer(site, monkeypatch):
-    await site.isolate()
-    count(monkeypatch, site.cluster)
-    site.world.down = {site.world.hosts[1].me}
-    assert "no answer from host2" in (await site.ok("GET", "policy/denied"))["warnings"][0]
 
 
 async def test_a_trace_names_the_isolation_and_notices_a_host_that_does_not_enforce_it(site):

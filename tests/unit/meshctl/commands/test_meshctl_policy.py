@@ -1,5 +1,7 @@
 """What `meshctl policy` and `meshctl apply` send, print and exit with."""
 
+import time
+
 import pytest
 
 from meshctl.commands import apply
@@ -47,3 +49,17 @@ def test_apply_sends_nothing_if_the_file_is_missing_or_too_large(daemon, meshctl
     assert apply.FILE_MAX_BYTES == APPLY_FILE_MAX_BYTES
     assert "is larger than" in meshctl("apply", "-f", str(file)).stderr
     assert not daemon.asked()
+
+
+def test_suggest_says_what_it_leaves_out_and_since_hides_old_flows(daemon, meshctl):
+    now, wider = time.time(), "meshctl policy allow blue --from app=worker --to outside --port 443"
+    flows = [
+        {**DENIED[0], "last_seen": now - 7200},
+        {**DENIED[2], "last_seen": now, "wider_remedy": wider},
+        {**DENIED[3], "remedy": ""},  # from an earlier version, which reports no times
+    ]
+    daemon.answers["GET /v1/policy/denied"] = 200, {"flows": flows, "warnings": []}
+    result = meshctl("policy", "denied", "--suggest", "--since", "1h")
+    assert result.stdout == f"{DENIED[2]['remedy']}\n"
+    assert "no rule is suggested for web1 to db1" in result.stderr
+    assert wider in result.stderr
