@@ -110,12 +110,12 @@ def _op(code: int, operand: int = 0, true: int = 0, false: int = 0) -> bytes:
     return INSTRUCTION.pack(code, true, false, operand)
 
 
-_PASS = _op(_RETURN, 0xFFFFFFFF)  # TC_ACT_UNSPEC, so the next filter runs
+PASS = _op(_RETURN, 0xFFFFFFFF)  # TC_ACT_UNSPEC, so the next filter runs
 _DROP = _op(_RETURN, 2)  # TC_ACT_SHOT
 
 
 def _unless_judged(bit: int) -> list[bytes]:
-    return [_op(_LOAD32, _MARK), _op(_IF_BITS, bit, 0, 1), _PASS]
+    return [_op(_LOAD32, _MARK), _op(_IF_BITS, bit, 0, 1), PASS]
 
 
 # ARP and neighbour discovery are always allowed, and the bridge's own answers bypass nftables. A load beyond
@@ -132,7 +132,7 @@ _ONLY_DISCOVERY = [
     _op(_IF_EQUAL, _SOLICITATION, 2, 0),
     _op(_IF_EQUAL, _ADVERTISEMENT, 1, 0),
     _DROP,
-    _PASS,
+    PASS,
 ]
 _RECEIVER = b"".join(_unless_judged(JUDGED_IN) + _ONLY_DISCOVERY)
 
@@ -148,7 +148,7 @@ def _own_mac(mac: bytes) -> bytes:
         _op(_LOAD32, _SOURCE + 2), _op(_IF_EQUAL, low, 0, 4),
         _op(_LOAD16, _SOURCE), _op(_IF_EQUAL, high, 0, 2),
         _op(_LOAD32, _DESTINATION), _op(_IF_EQUAL, _BRIDGE_GROUP, 0, 1),
-        _DROP, _PASS,
+        _DROP, PASS,
     ])  # fmt: skip
 
 
@@ -179,7 +179,7 @@ def _search(macs: Sequence[tuple[int, list[int]]], after: int) -> list[bytes]:
         upper = _search(macs[half:], after)
         lower = _search(macs[:half], after + len(upper))
         return [_op(_IF_GREATER, macs[half - 1][0], 0, 1), _op(_SKIP, len(lower)), *lower, *upper]
-    code = [_PASS, _op(_SKIP, after)]  # built from the end, so that the distances to these two are known
+    code = [PASS, _op(_SKIP, after)]  # built from the end, so that the distances to these two are known
     for low, highs in macs:
         rest = len(code)
         if len(highs) > _JUMP_MAX:  # too many MACs end alike to tell them apart, so all of that kind match

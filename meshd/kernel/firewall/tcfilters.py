@@ -11,7 +11,7 @@ from collections.abc import Iterable, Mapping
 from meshd.errors import KernelError
 from meshd.kernel.netlink import frames
 from meshd.kernel.netlink.netlink import Netlink
-from meshd.plan.barrier import INSTRUCTION, Hook, Slot
+from meshd.plan.barrier import INSTRUCTION, PASS, Hook, Slot
 
 PREFERENCE = 53
 """The tc preference of meshd's filters. It is low, because an earlier filter could accept a packet first."""
@@ -27,6 +27,16 @@ _TCMSG = struct.Struct("=BxxxiIII")  # family, ifindex, handle, parent, info
 _PARENTS: dict[Hook, int] = {"ingress": 0xFFFFFFF2, "egress": 0xFFFFFFF3}
 _INFO = PREFERENCE << 16 | socket.htons(ETH_P_ALL)
 _GONE = (errno.ENOENT, errno.ENODEV)
+
+
+def deleted_from(kind: int, message: bytes) -> int:
+    """Return the ifindex of the device from which an event says that a filter was deleted, or 0.
+
+    ``message`` has no netlink header. Deleting the qdisc counts too, because it takes the filters along.
+    """
+    _, index, handle, _, info = _TCMSG.unpack_from(message)
+    ours = handle == CLSACT_HANDLE if kind == RTM_DELQDISC else info >> 16 in (0, PREFERENCE)
+    return int(index) if ours else 0
 
 
 def read(link: Netlink, devices: Mapping[str, int]) -> dict[Slot, bytes]:
@@ -68,6 +78,8 @@ def delete(link: Netlink, slots: list[Slot], index: Mapping[str, int]) -> dict[S
 
     The qdisc stays, because other programs may use it too, and it costs nothing without filters.
     """
+    # Linux 6.1 refuses to delete a filter whose program is too large for the event that reports it.
+    link.transact([_filter(slot, index[slot.device], PASS) for slot in slots])
     asked = [frames.request(RTM_DELTFILTER, frames.ACK, _head(slot, index[slot.device])) for slot in slots]
     answers = zip(slots, link.transact(asked), strict=True)
     return {slot: error for slot, error in answers if error is not None and error.errno not in _GONE}

@@ -25,7 +25,7 @@ import trio
 from meshd.errors import KernelError
 from meshd.kernel import failures
 from meshd.kernel.devices import linkdump
-from meshd.kernel.firewall import nftelements, nftsocket
+from meshd.kernel.firewall import nftelements, nftsocket, tcfilters
 from meshd.kernel.netlink import eventfilter, frames, netlink
 from meshd.kernel.netlink.own_events import OwnEvents
 from meshd.kernel.rows import addresses, hostroutes, rows, rules
@@ -43,10 +43,10 @@ What = Literal["link", "fdb", "neighbour", "address", "route", "firewall", "othe
 
 RTNLGRP_LINK, RTNLGRP_NEIGH, RTNLGRP_IPV4_IFADDR, RTNLGRP_IPV6_IFADDR = 1, 3, 5, 9
 RTNLGRP_IPV4_ROUTE, RTNLGRP_IPV6_ROUTE, RTNLGRP_IPV6_RULE = 7, 11, 19
-NFNLGRP_NFTABLES = 7
+RTNLGRP_TC, NFNLGRP_NFTABLES = 4, 7
 _GROUPS = (
     RTNLGRP_LINK, RTNLGRP_NEIGH, RTNLGRP_IPV4_IFADDR, RTNLGRP_IPV6_IFADDR, RTNLGRP_IPV4_ROUTE,
-    RTNLGRP_IPV6_ROUTE, RTNLGRP_IPV6_RULE,
+    RTNLGRP_IPV6_ROUTE, RTNLGRP_IPV6_RULE, RTNLGRP_TC,
 )  # fmt: skip
 # The number of the attribute that names the table, which is the same in all nftables events:
 # NFTA_{TABLE_NAME,CHAIN_TABLE,RULE_TABLE,SET_TABLE,SET_ELEM_LIST_TABLE,OBJ_TABLE}.
@@ -211,6 +211,11 @@ class Watch:
             return KernelEvent("route", index, name, gone, mine) if index else None
         if kind in (rules.RTM_NEWRULE, rules.RTM_DELRULE):  # a new routing rule may bypass WireGuard
             return KernelEvent("route", gone=kind == rules.RTM_DELRULE, mine=mine)
+        if kind in (tcfilters.RTM_DELQDISC, tcfilters.RTM_DELTFILTER):  # the policy barrier may be damaged
+            index = tcfilters.deleted_from(kind, chunk[start + frames.HEADER_BYTES : end])
+            return (
+                KernelEvent("firewall", index, self._name(index), True, mine) if index in self._ours else None
+            )
         if kind in (addresses.RTM_NEWADDR, addresses.RTM_DELADDR):
             address = addresses.parse_one(chunk[start + frames.HEADER_BYTES : end])
             put = kind == addresses.RTM_NEWADDR

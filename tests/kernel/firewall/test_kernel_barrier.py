@@ -84,13 +84,16 @@ def test_exactly_the_unjudged_frames_of_isolated_senders_are_dropped(site, count
     rng = random.Random(count)
     lows = [rng.randbytes(4) for _ in range(endings)]
     macs = [(2 * number).to_bytes(2) + lows[number % endings] for number in range(count)]
-    site.write({KEY("barred_out", f"mh{n + 9:08x}", BRIDGE, mac): b"" for n, mac in enumerate(macs)})
-    assert not site.barrier.refused
+    elements = [KEY("barred_out", f"mh{n + 9:08x}", BRIDGE, mac) for n, mac in enumerate(macs)]
+    site.write(dict.fromkeys(elements, b""))
+    assert site.barrier.findings(LINKS) == ([], [])
     for mac in macs:
         assert not site.leaves(OTHER, mac, JUDGED_IN)
         assert site.leaves(OTHER, mac, JUDGED_OUT)
         assert site.leaves(OTHER, b"\xfe" + mac[1:])
         assert site.leaves(OTHER, mac[:5] + bytes([mac[5] ^ 1]))
+    site.write(dict.fromkeys(elements))
+    assert site.barrier.findings(LINKS) == ([], [])
 
 
 def test_filters_wait_for_the_rules_that_mark_the_packets(site):

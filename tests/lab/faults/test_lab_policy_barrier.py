@@ -137,7 +137,7 @@ def make_site(lab2, tunnels, new_network, attach):
 @pytest.mark.parametrize(
     ("flushes", "br_netfilter", "options"),
     [
-        pytest.param(3, True, (), marks=pytest.mark.guest),
+        pytest.param(3, False, (), marks=pytest.mark.guest),
         (100, False, ()),
         (100, True, ("--encrypted",)),
     ],
@@ -168,11 +168,11 @@ def test_no_forbidden_packet_arrives_during_flushes(lab2, make_site, flushes, br
     assert not arrived
 
 
-def test_without_the_filters_the_same_packets_do_arrive_and_diff_reports_it(lab2, make_site):
+def test_without_the_filters_the_same_packets_do_arrive(lab2, make_site):
     site = make_site()
     host, flows = site.one, site.forbidden()[:-2]  # the last two need masquerading, or a route on the host
     assert host.run("tc", "qdisc", "del", "dev", site.db.port, "clsact").returncode == 0
-    assert [each["object"] for each in host.get("diff")["missing"]] == ["tc", "tc"]
+    wait_for("the filters to return", 20, lambda: site.db.port in filters(host))
     host.stop()
     for device in filters(host):
         assert host.run("tc", "qdisc", "del", "dev", device, "clsact").returncode == 0
