@@ -1,11 +1,15 @@
 """Lets isolated endpoints keep their allowed traffic if the next daemon is an earlier version.
 
 Such a version replaces the policy's rules with its own, which do not mark packets, so the barrier
-(plan/barrier.py) would drop everything. A daemon that stops therefore leaves the table ``bridge
-meshd_handover``, which marks the packets that those rules accept. It recognises them because the rules reset
-the packet's priority. So without any policy rules, nothing is marked and the endpoints stay closed.
+(plan/barrier.py) would drop everything. Installers replace the files before they restart the daemon. So a
+daemon that stops and finds such a version on disk removes the barrier.
+
+Otherwise it leaves the table ``bridge meshd_handover``, in case the files are replaced later. That table
+marks the packets that the earlier rules accept. It recognises them because the rules reset the packet's
+priority. So without any policy rules, nothing is marked and the endpoints stay closed.
 """
 
+from pathlib import Path
 from string import Template
 
 from meshd.feature import Feature
@@ -13,6 +17,7 @@ from meshd.plan import barrier, names
 from meshd.plan.elements import SetSpec
 from meshd.plan.rulesets import Ruleset
 from meshd.policy.enforce import Enforcer
+from meshd.policy.ledger import Ledger
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.hooks import Hooks
 
@@ -78,8 +83,16 @@ class Handover(Ruleset):
         super().__init__("handover", _SETS, {"bridge": _chains()}, from_records=False)
 
 
+def _is_rolled_back() -> bool:
+    """Return whether this daemon's files have been replaced by a version without the barrier."""
+    return Path(names.__file__).exists() and not Path(barrier.__file__).exists()
+
+
 async def at_stop(cluster: Cluster) -> None:
-    """Write the table if any endpoint is behind the barrier."""
+    """Remove the barrier after a rollback. Otherwise write the table, if any endpoint needs it."""
+    if _is_rolled_back():
+        await cluster.reconciler.remove_barrier(cluster.part(Ledger))
+        return
     handover, wanted = cluster.part(Handover), cluster.part(Enforcer).tables.wanted()
     ports = [
         handover.key(_PORTS[each.set], barrier.barred_by(each).port) for each in wanted if each.set in _PORTS

@@ -171,6 +171,16 @@ class Reconciler:
             await self.in_kernel_thread(tables.remove)
         await self.in_kernel_thread(self._passage.remove)
 
+    async def remove_barrier(self, *rulesets: Ruleset) -> None:
+        """Delete the policy barrier and these rulesets' tables, just before exiting. Raises KernelError."""
+
+        def work() -> None:
+            self._barrier.remove(self._cache.have.links)
+            for ruleset in rulesets:
+                self._rulesets.tables(ruleset).remove()
+
+        await self.in_kernel_thread(work)
+
     async def release_forwarding(self) -> None:
         """Before the daemon exits, turn off the forwarding that it turned on, unless a network needs it."""
 

@@ -92,6 +92,11 @@ class Barrier:
         self._converge(links)
         return [_named(slot) for slot in damaged if slot in self._have]
 
+    def remove(self, links: Mapping[str, Link]) -> None:
+        """Delete all filters."""
+        self._barred, self._coming, self.inherited = set(), set(), set()
+        self._converge(links)
+
     def findings(self, links: Mapping[str, Link]) -> tuple[list[Finding], list[Finding]]:
         """Return the missing and the unwanted filters, for ``meshctl diff``. Raises KernelError."""
         barred = self._barred | self._coming

@@ -2,6 +2,7 @@
 
 import json
 import re
+import shutil
 import subprocess
 import sys
 from contextlib import ExitStack, closing, contextmanager
@@ -9,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+import meshd
 from meshctl.lab.host import wait_for
 from tests.lab import wireguard
 from tests.lab.cnitools import REFERENCE, Runtime
@@ -282,3 +284,31 @@ def test_cnis_bandwidth_plugin_can_still_limit_an_isolated_container(lab2, new_n
     wait_for("the alarm", 60, lambda: "refuses the policy's tc filters" in str(host.status()))
     runtime.delete("limited")
     runtime.delete("free")
+
+
+def test_a_daemon_whose_files_were_rolled_back_removes_the_barrier_as_it_stops(lab2, make_site, tmp_path):
+    host = lab2.hosts[0]
+    with released_package(lab2, "a8b0113") as package:
+
+        def install(source):
+            for each in package.iterdir():
+                shutil.rmtree(each) if each.is_dir() else each.unlink()
+            shutil.copytree(source, package, dirs_exist_ok=True)
+
+        older = shutil.copytree(package, tmp_path / "older")
+        host.stop()
+        install(Path(meshd.__file__).parent)
+        host.start(package)
+        site = make_site()
+        assert filters(host)
+        install(older)
+        host.stop()
+        assert not filters(host)
+        assert not re.search("ledger|handover", host.run("nft", "list", "tables").stdout)
+        host.start(package)
+        flush(host)
+        wait_for("the rules to return", 60, lambda: has_table(host))
+        host.wait_in_sync()
+        assert site.works()
+        host.stop()
+    host.start()
