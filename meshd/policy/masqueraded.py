@@ -4,7 +4,7 @@ A container that calls a published port of its own network is masqueraded, unles
 packets then reach the bridge port with the gateway's address, which the selector ``host`` matches.
 
 So the inet table, which still sees the caller's address, writes a number for it into the packet's priority.
-The chains ``unmasked`` turn that number back into the address, ask for the verdict, and restore the
+The rules turn that number back into the address. The chains ``unmasked`` ask for the verdict, and restore the
 gateway's address. Replies carry no number, so the map ``masqueraded`` remembers each connection's caller.
 """
 
@@ -47,7 +47,6 @@ _FIRST = """
 	}
 
 	chain m_first_unmasked$v {
-		update @m_gateway$v { $device : $peer } $peer set $cls map @m_callers$v
 		jump m_ask_$role
 		$cls != $passes jump m_deny_$role
 		$cls $passes $cls set $connection delete @m_masqueraded$v { $cls : $peer } \
@@ -59,9 +58,7 @@ add @m_masqueraded$v { $cls : $peer } $cls set $passes
 
 _LATER = """
 	chain m_unmasked_$role {
-		[in] update @m_gateway$v { $device : $peer } $peer set $cls map @m_callers$v
 		[in] $cls set $connection update @m_masqueraded$v { $cls : $peer }
-		[out] update @m_gateway$v { $device : $peer } $peer set $cls map @m_masqueraded$v
 		jump m_ask_$role
 		$cls != $passes jump m_deny_$role
 		$peer set $device map @m_gateway$v
@@ -85,10 +82,14 @@ def conditions(way: str, version: int) -> dict[str, str]:
     """
     said = words(way, version)
     peer = f"{said['peer']} != {said['name_server']} {said['peer']} @m_checkers{version}"
+    # Linux 6.1 cannot test a map for a key. So a match also puts the caller's address into the packet.
+    unmask = f"update @m_gateway{version} {{ {said['device']} : {said['peer']} }} {said['peer']} set"
     if way == IN:
         host = f'iifname != "{names.VETH[0]}*" {peer}'
-        return {"from_host": host, "masqueraded": f"{host} meta priority @m_callers{version}"}
-    known = f"meta priority set {_connection(way, version)} meta priority @m_masqueraded{version}"
+        return {"from_host": host, "masqueraded": f"{host} {unmask} meta priority map @m_callers{version}"}
+    known = (
+        f"meta priority set {_connection(way, version)} {unmask} meta priority map @m_masqueraded{version}"
+    )
     return {"masqueraded": f"meta pkttype host {peer} {known}"}
 
 
