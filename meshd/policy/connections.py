@@ -7,7 +7,6 @@ can miss entries while the set changes, which is why the previous one is kept to
 
 import contextlib
 import errno
-import socket
 import threading
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from pathlib import Path
@@ -16,7 +15,7 @@ import msgspec
 import structlog
 
 from meshd.errors import KernelError
-from meshd.kernel import failures
+from meshd.kernel import failures, interfaces
 from meshd.kernel.firewall import nflog, nftelements
 from meshd.kernel.netlink import netlink
 from meshd.plan import elements, names
@@ -139,7 +138,7 @@ class Connections:
 
 def bridge_ports() -> dict[int, str]:
     """Return the names of the endpoints' bridge ports that exist in the kernel, by interface index."""
-    return {index: name for index, name in socket.if_nameindex() if name.startswith(names.VETH)}
+    return {index: name for index, name in interfaces.names().items() if name.startswith(names.VETH)}
 
 
 def entries(dump: Mapping[str, Iterable[bytes]]) -> Iterator[tuple[Element, Usage]]:

@@ -4,12 +4,11 @@ import contextlib
 import errno
 import functools
 import ipaddress
-import socket
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
 from meshd.errors import KernelError
-from meshd.kernel import failures
+from meshd.kernel import failures, interfaces
 from meshd.kernel.firewall import extensions, nftelements, nfttool
 from meshd.kernel.firewall.nftsocket import NFT_MSG_GETTABLE, NFTA_TABLE_NAME
 from meshd.kernel.netlink import frames, netlink
@@ -163,7 +162,7 @@ def topology() -> tuple[list[Sender], list[str]]:
     """
     with failures.converted(_ABOUT), contextlib.closing(netlink.Netlink()) as link:
         found = [each for each in addresses.read(link) if each.scope == addresses.SCOPE_GLOBAL]
-        devices = dict(socket.if_nameindex())
+        devices = interfaces.names()
     senders: list[Sender] = []
     uplinks: dict[str, None] = {}
     for each in found:

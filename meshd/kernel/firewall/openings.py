@@ -5,12 +5,12 @@ does since 2.2, and meshd never writes iptables-legacy. blockers.py reports such
 """
 
 import json
-import socket
 from collections.abc import Callable, Iterator
 from operator import attrgetter
 from typing import Any, Literal, NamedTuple
 
 from meshd.errors import KernelError
+from meshd.kernel import interfaces
 from meshd.kernel.firewall import blockers, foreign, nfttool
 from meshd.kernel.netlink.own_events import OwnEvents
 from meshd.plan.changes.kinds import NFT, Named
@@ -141,7 +141,7 @@ class Openings:
         self, firewalls: foreign.Firewalls, hook: Hook, refused: dict[Chain, KernelError]
     ) -> Iterator[_Difference]:
         """Compare each base chain on a hook with its plan. Chains that have no plan go into ``refused``."""
-        devices = [name for _, name in socket.if_nameindex()]
+        devices = [*interfaces.names().values()]
         for table, bases in firewalls.on(hook).items():
             if table.is_owned:
                 continue

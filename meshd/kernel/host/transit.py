@@ -1,11 +1,11 @@
 """Turns on IP forwarding for meshd's networks only (plan/host/transit.py). Most calls block."""
 
-import socket
 from collections.abc import Iterable, Set
 from contextlib import suppress
 from pathlib import Path
 
-from meshd.kernel import failures
+from meshd.errors import KernelError
+from meshd.kernel import failures, interfaces
 from meshd.kernel.firewall.nft import Firewall
 from meshd.kernel.firewall.rulesets import RulesetTables
 from meshd.kernel.host import forwarding
@@ -54,7 +54,9 @@ class Transit:
 
     def is_outdated(self) -> bool:
         """Return whether another program has taken over a forwarding switch. This does not block."""
-        return self._versions() != self.limited
+        with suppress(KernelError):
+            return self._versions() != self.limited
+        return False
 
     def repair(self, internal: Set[str] | None = None) -> list[Named]:
         """Update the table to match the switches, and return what another program had changed in it.
@@ -105,7 +107,7 @@ class Transit:
 
 
 def _devices() -> list[str]:
-    return [name for _, name in socket.if_nameindex() if not names.is_ours(name)]
+    return [name for name in interfaces.names().values() if not names.is_ours(name)]
 
 
 def _routers(version: int, devices: Iterable[str]) -> list[str]:
@@ -118,8 +120,11 @@ def _path(version: int, device: str, setting: str) -> Path:
 
 
 def _read(version: int, device: str, setting: str) -> int | None:
-    """Return a setting, or None if the kernel lacks it or the device is gone."""
-    with suppress(OSError):
+    """Return a setting, or None if the kernel lacks it or the device is gone. Raises KernelError."""
+    with (
+        failures.converted("reading the forwarding settings"),
+        suppress(FileNotFoundError, NotADirectoryError),
+    ):
         return int(_path(version, device, setting).read_text())
     return None
 
