@@ -59,7 +59,8 @@ def no_more_descriptors(host: Host) -> Iterator[None]:
     with open(f"/proc/{host.pid}/limits") as file:
         words = next(line for line in file if line.startswith("Max open files")).split()
     limit(host, max(fds) + 1, words[4])
-    taken = [host.socket] * (max(fds) + 1 - len(fds))  # numbers that are free below the limit
+    # Fill the free numbers below the limit, and those that the daemon's work in progress is about to free.
+    taken = [host.socket] * (max(fds) + 1 - len(fds) + 16)
     with ExitStack() as stack:
         for path in taken:
             sock = stack.enter_context(socket.socket(socket.AF_UNIX, socket.SOCK_STREAM))
