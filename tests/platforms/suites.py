@@ -63,7 +63,7 @@ def full() -> list[Job]:
     """Return the jobs that take too long for CI."""
     labs = (*LONG_PYTEST, "-m", "guest", *_labs_with_guest_marker())
     kernel_tests = (*LONG_PYTEST, "tests/kernel")
-    readme = (*PYTEST, "-m", "guest", "tests/lab/commands/test_lab_hosts.py")
+    readme = (*LONG_PYTEST, "-m", "guest", "tests/lab/commands/test_lab_hosts.py")
     tunnel = (*LONG_PYTEST, "-k", "booted_with", "tests/lab/advice/test_lab_advice_tunnels.py")
     return [
         Job("marked labs", "6.1", labs),

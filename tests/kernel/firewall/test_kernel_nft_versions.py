@@ -88,6 +88,8 @@ def test_all_tables_are_exact_after_nft_is_upgraded(netns, start, monkeypatch, o
 @pytest.mark.parametrize(
     ("saver", "loader"), each_of(*zip(RELEASES, RELEASES, strict=True), (RELEASES[0], RELEASES[-1]))
 )
+@pytest.mark.long
+@pytest.mark.ci
 def test_all_tables_are_exact_after_a_load_and_after_a_saved_ruleset_is_restored(
     netns, start, monkeypatch, saver, loader
 ):

@@ -91,6 +91,8 @@ def test_a_draining_host_takes_no_new_endpoint_also_after_a_restart_and_everybod
     wait_for("host1 sees it", 25, lambda: "draining" not in first.meshctl("members").stdout)
 
 
+@pytest.mark.long
+@pytest.mark.ci
 def test_a_forgotten_hosts_addresses_go_to_its_successor_and_it_ends_when_it_comes_back(lab: Lab) -> None:
     first, second = lab.hosts
     first.json("network", "create", "red")

@@ -16,6 +16,8 @@ from meshctl.lab.host import Host, wait_for
 from meshctl.lab.ping import Ping
 from tests.lab.labtools import Attached, no_ping_is_lost, pings_between, undisturbed
 
+pytestmark = [pytest.mark.long, pytest.mark.ci]
+
 GOSSIP_PORT, VXLAN_PORT = 7950, 8472
 """The second cluster's."""
 TABLES = ("meshd", f"meshd-{VXLAN_PORT}")

@@ -91,6 +91,8 @@ def documented() -> list[tuple[str, str]]:
 
 
 @pytest.mark.guest
+@pytest.mark.long
+@pytest.mark.ci
 def test_the_readmes_two_hosts_are_had_in_a_lab_and_this_machine_stays_as_it_was(bare: Bare) -> None:
     before, mounted = machine(), overlays()
     lines = [(host, line) for host, line in documented() if not line.startswith("apt ")]

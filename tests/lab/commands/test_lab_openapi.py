@@ -102,6 +102,8 @@ def confine(case):
 
 
 @pytest.mark.parametrize("route", ORDERED, ids=lambda route: f"{route.method} {route.path}")
+@pytest.mark.long
+@pytest.mark.ci
 def test_no_request_causes_an_internal_error_or_an_undescribed_response(session, schema, route):
     operation = schema[route.path][route.method]
     modes = [operation.as_strategy(generation_mode=mode) for mode in schemathesis.GenerationMode]

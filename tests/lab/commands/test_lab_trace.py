@@ -61,6 +61,8 @@ def ends(trio_of_endpoints: list[Attached]) -> list[Attached]:
     return trio_of_endpoints
 
 
+@pytest.mark.long
+@pytest.mark.ci
 def test_a_working_path_is_confirmed_and_a_container_is_named_with_its_fault(
     lab3: Lab, ends: list[Attached], overlay: str, new_network: NewNetwork, attach: Attach
 ) -> None:

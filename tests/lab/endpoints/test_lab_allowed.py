@@ -6,11 +6,15 @@ import subprocess
 import sys
 from collections.abc import Iterator
 
+import pytest
+
 from meshctl.lab import wires
 from meshctl.lab.cluster import Lab
 from meshctl.lab.host import wait_for
 from tests.lab.labtools import Attach, Attached, NewNetwork
 from tests.support.published import LAN_V4, NOTHING, SERVER, V4, asked, served, server_in
+
+pytestmark = [pytest.mark.long, pytest.mark.ci]
 
 BEHIND = "198.51.100"
 ADVERTISE = """

@@ -210,6 +210,8 @@ def kept_socket(host: Host) -> socket.socket:
         )
 
 
+@pytest.mark.long
+@pytest.mark.ci
 def test_no_question_is_lost_while_the_daemon_is_stopped_or_killed_and_started(
     site: Host, lab3: Lab, new_network: NewNetwork, attach: Attach
 ) -> None:

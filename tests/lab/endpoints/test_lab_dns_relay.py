@@ -122,6 +122,8 @@ def observe(world):
     ]
 
 
+@pytest.mark.long
+@pytest.mark.ci
 def test_container_and_resolvers_receive_the_same_bytes_with_meshd_on_and_off(world):
     for server in (*ANSWERS, CLOSED, CLOSED6):
         assert ask(world.web.ns, "web", server=server) == world.web.ips[:1]

@@ -95,6 +95,8 @@ def test_a_new_container_is_closed_from_before_its_attach_until_after_its_detach
         host.json("detach", shop.network, *where)
 
 
+@pytest.mark.long
+@pytest.mark.ci
 def test_rules_hold_while_the_daemon_is_away_or_loses_its_state_and_return_after_a_flush(lab3, shop):
     one, two, _ = lab3.hosts
     web, cache, db = shop.run(one, "web"), shop.run(one, "cache"), shop.run(two, "db")

@@ -49,6 +49,8 @@ def no_request_is_lost(*ways):
 
 
 @pytest.mark.parametrize("end", long_except(["stop", "kill"], "kill"))
+@pytest.mark.long
+@pytest.mark.ci
 def test_no_request_is_lost_while_the_daemons_are_down_or_restart(lab3, site, new_network, attach, end):
     one, two, three = lab3.hosts
     set_br_netfilter(lab3, False)
