@@ -29,6 +29,8 @@ log = structlog.get_logger("meshd.policy")
 
 FILE = "denied-flows.json"  # in state_dir
 SAVE_S = 60.0  # how long mere counts and times may stay unsaved; a new flow is saved at once
+# Each save rewrites the whole file. So beyond SMALL flows, saves are this much further apart for each flow.
+SMALL, PER_FLOW_S = 1000, 0.05
 WAIT_S = 60.0  # how long a flow stays in the kernel while the record or the labels of one end may yet arrive
 FORMER_S = 120.0  # how long an unassigned address still stands for the endpoint that had it
 PAUSE_S = 0.5  # the minimum interval between the readings that ending endpoints cause
@@ -101,7 +103,8 @@ class Recorder:
                 self.history.gaps |= {port.network: began for port in tables.ports.values()}
             with trio.CancelScope(shield=True):  # or the next reading would count these packets again
                 is_urgent = await self._record(found, began)
-                if is_urgent or abs(began - self._saved_at) >= SAVE_S:
+                pause = max(0, len(self.history.flows) - SMALL) * PER_FLOW_S + (0 if is_urgent else SAVE_S)
+                if abs(began - self._saved_at) >= pause:
                     await self._save()
                 if done := found.keys() - self._waiting_since.keys():
                     await cluster.reconciler.unlearn(tables, done)

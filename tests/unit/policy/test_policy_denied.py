@@ -294,6 +294,25 @@ async def test_the_history_survives_a_restart_and_a_damaged_file_is_set_aside(si
     assert damage is None or (tmp_path / "denied-flows.replaced").read_bytes() == damage
 
 
+@pytest.mark.parametrize(("small", "saved"), [(1000, True), (0, False)])
+async def test_a_new_flow_is_saved_at_once_unless_the_list_is_large(
+    site, tmp_path, monkeypatch, small, saved
+):
+    monkeypatch.setattr(recorder, "SMALL", small)
+    cluster, file = site.cluster, tmp_path / recorder.FILE
+    cluster.settings = replace(cluster.settings, host=replace(cluster.settings.host, state_dir=str(tmp_path)))
+    web, own = await site.add("web", {"app": "web"}), Recorder(cluster)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(own.run)
+        await trio.testing.wait_all_tasks_blocked()
+        await own.read()
+        site.send(web, VRRP, "112/ip")
+        await own.read()
+        assert (len(own.history.flows), file.exists() and b"112" in file.read_bytes()) == (1, saved)
+        nursery.cancel_scope.cancel()
+    assert b"112" in file.read_bytes()
+
+
 async def test_a_host_that_does_not_answer_is_named_although_its_endpoints_have_ended(site):
     site.world.down = {site.world.hosts[1].me}
     assert "no answer from host2" in (await site.denied())["warnings"][0]
