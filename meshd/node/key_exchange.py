@@ -93,6 +93,7 @@ class KeyExchange:
         self._offer: tuple[RingKey, Sequence[Address]] | None = None
         self._offer_at = math.inf
         self._offers = 0
+        self._token: RingKey | None = None  # replaces the token that this host started with
         self.refusal: Refusal | None = None
         self.last_unreadable = Address("", 0), -math.inf
         """The source address and time of the latest datagram that was encrypted with an unknown ring key."""
@@ -192,12 +193,17 @@ class KeyExchange:
         self.refusal = None if given else Refusal(reply, now)
         if not reply.host and reply.answer is not None:  # the join request was answered: stop repeating it
             self._offer, self._offer_at = None, math.inf
+        if given:
+            self._token = None
         return reply
 
     def offer(self, token: RingKey, addresses: Sequence[Address], now: float) -> None:
         """Rejoin the cluster: keep requesting the ring key with the join ``token`` until a host answers."""
         if token not in self._keys.ring(now).keys:
-            self._offer, self._offer_at, self._offers, self.refusal = (token, addresses), now, 0, None
+            if token != self._token:  # a late refusal of the previous token must not count for this one
+                self._keys.forget_questions()
+            self._token, self.refusal = token, None
+            self._offer, self._offer_at, self._offers = (token, addresses), now, 0
 
     def told(self, item: Item, source: HostId | None, now: float) -> None:
         """Process the record that announces a ring key. If this host lacks the key, ask the sender for it."""
@@ -228,13 +234,13 @@ class KeyExchange:
     def ask_at(self, address: Address, now: float) -> None:
         """Request the ring key from ``address``.
 
-        If this host knows no members yet, it sends a join request, with its own ring key as the token.
+        If this host knows no members yet, it sends a join request with its latest token.
         """
         addresses = self._addresses()
         for host in [host for host, at in addresses.items() if at == address][-ASKED_AT_ONCE:]:
             self.ask(host, now)
         if not addresses:
-            self._send(self._keys.ask_to_join(self._keys.key, self._public, now), address)
+            self._send(self._keys.ask_to_join(self._token or self._keys.key, self._public, now), address)
 
     def ask(self, host: HostId, now: float, address: Address | None = None) -> None:
         """Request the ring key from one member, if its public key and address are known."""

@@ -242,7 +242,7 @@ class RingKeys:
         return Reply(Answer(answer), asked.host)
 
     def forget_questions(self) -> None:
-        """Drop all pending ring key requests, because the asked hosts may have been expelled since."""
+        """Drop all pending ring key requests, so that late answers to them are ignored."""
         self._questions.clear()
 
     # --- answering ------------------------------------------------------------------------------------------

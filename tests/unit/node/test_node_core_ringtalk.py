@@ -9,7 +9,7 @@ from meshd.model import Forgotten, Item, Kind, Rank, Version
 from meshd.node import JoinAsked, Refused, RingChanged
 from meshd.node.gate import amended
 from meshd.swim.events import MemberLeft
-from meshd.wire.header import Type
+from meshd.wire.header import PREFIX, Type
 from meshd.wire.key_exchange import Answer
 from meshd.wire.keys import Keyring, RingKey
 from tests.sim.world import RING
@@ -128,6 +128,24 @@ def test_an_invited_host_asks_its_seed_and_gets_the_ring_key_or_the_reason(why_n
     admitted = [(1, Type.HELLO)], [RingChanged(RING, True)]
     assert (sent, joining.events()) == (admitted if why_not is None else ([], [Refused()]))
     assert why_not is None or joining.node.ring_talk.refusal.reply.answer is why_not
+
+
+def test_a_replaced_token_is_not_presented_again_and_its_late_refusal_is_ignored():
+    joining, seed = Among(ring=Keyring((INVITATION,))), Among()
+    joining.node.use_seeds([address(1)])
+    joining.run(1.25)
+    token = seed.node.gate.token(INVITATION, once=True, expires_ms=0, now_ms=0)
+    seed.node.put([amended(token, 1, revoked=True)], seed.now)
+    applicant = seed.node.gate.applicant(joining.peer(1).last[Type.JOIN_ASK], seed.now)
+    seed.node.admit(applicant, address(5), seed.now, 1)
+    seed.sent()
+    new = RingKey(10, b"n" * 32)
+    joining.node.ring_talk.offer(new, [address(1)], joining.now)
+    joining.receive(1, seed.peer(5).last[Type.KEY_GIVE])
+    assert joining.node.ring_talk.refusal is None
+    joining.node.ring_talk.ask_at(address(1), joining.now)
+    joining.sent()
+    assert PREFIX.unpack_from(joining.peer(1).last[Type.JOIN_ASK])[2] == new.id
 
 
 # --- expulsions ---------------------------------------------------------------------------------------------
