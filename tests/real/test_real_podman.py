@@ -132,13 +132,13 @@ SERVE = ("/bin/sh", "-c", "echo served > /tmp/word; exec /bin/busybox httpd -f -
 def test_a_running_container_leaves_a_network_and_comes_back_with_its_port(
     podman: Podman, peer: dict[str, Any]
 ) -> None:
-    podman.run("run", "-d", "--network", NETWORK, "--name", "db", "-p", "8096:80", NAME, *SERVE)
+    podman.run("run", "-d", "--network", NETWORK, "--name", "app", "-p", "8096:80", NAME, *SERVE)
     try:
         assert fetched(podman, 8096) == "served\n"
         (before,) = podman.place.endpoints(NETWORK)
-        podman.run("network", "disconnect", NETWORK, "db")
+        podman.run("network", "disconnect", NETWORK, "app")
         assert podman.place.endpoints(NETWORK) == []
-        podman.run("network", "connect", NETWORK, "db")
+        podman.run("network", "connect", NETWORK, "app")
         (again,) = podman.place.endpoints(NETWORK)
         assert (again["published"], v4(again)) == (["8096:80/tcp"], v4(before))
         peer["lab_host"].wait_rows(again["mac"])
@@ -146,9 +146,9 @@ def test_a_running_container_leaves_a_network_and_comes_back_with_its_port(
         assert fetched(podman, 8096) == "served\n"
         taken = podman.run("run", "--rm", "--network", NETWORK, "-p", "8096:80", NAME, *SERVE, check=False)
         assert taken.returncode != 0
-        assert "port 8096/tcp of this host is already used by endpoint db" in taken.stderr
+        assert "port 8096/tcp of this host is already used by endpoint app" in taken.stderr
     finally:
-        podman.run("rm", "-f", "-t", "0", "db")
+        podman.run("rm", "-f", "-t", "0", "app")
     podman.place.wait_no_endpoints(NETWORK)
 
 
