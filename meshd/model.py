@@ -304,6 +304,10 @@ class Endpoint(Extensible, frozen=True, array_like=True, gc=False):
     # The service that the container's label declares on this network (services/labelspec.py): "" for none,
     # and "?" if it is invalid or the container is starting. None with other runtimes and earlier versions.
     declares: Annotated[str, msgspec.Meta(max_length=4096)] | None = None
+    # "SERVICE IPV4_RESULT IPV6_RESULT", where ``passing`` and ``failing`` do not suffice (checkresults.py).
+    check_details: Annotated[tuple[Short, ...], msgspec.Meta(max_length=1024)] = ()
+    # "down" or "gone" if the endpoint's interface has lost its carrier or was deleted (state/readiness.py).
+    link: Annotated[str, msgspec.Meta(max_length=16)] = ""
 
 
 class Released(Extensible, frozen=True, array_like=True, gc=False):

@@ -47,7 +47,7 @@ def unanswered(me: Member, others: Iterable[Member], seen: Mapping[HostId, bytes
 
     ``seen`` maps each peer to the packed source address from which it last saw this host connect.
     """
-    silent = [member for member in others if member.degraded]
+    silent = [member for member in others if member.degraded and not member.cut_off]
     astray = [member for member in silent if seen.get(member.id, me.facts.address) != me.facts.address]
     rest = [member for member in silent if member not in astray]
     heard = [member for member in rest if _spoke(member, member.unanswered_since)]

@@ -6,20 +6,24 @@ from meshd.feature import Feature, Metric
 from meshd.messages import PathAnswer, PathAsk
 from meshd.model import Kind
 from meshd.monitor.local import LocalChecks
-from meshd.monitor.prober import Prober, transport
+from meshd.monitor.prober import QUERY, Prober, transport
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.hooks import Hooks, Job
+from meshd.swim.events import LinkCut
 
 
 def _hooks(cluster: Cluster) -> Hooks:
     prober, local = Prober(cluster), LocalChecks(cluster)
+    path_records = (Kind.ENDPOINT, Kind.NETWORK, Kind.SERVICE, Kind.MEMBER, Kind.HOST)
     return Hooks(
         parts=[prober, local],
         jobs=[Job(local.run)],
-        on_record=dict.fromkeys((Kind.ENDPOINT, Kind.NETWORK, Kind.MEMBER, Kind.HOST), prober.changed),
+        on_record=dict.fromkeys(path_records, prober.changed),
+        on_event={LinkCut: prober.link_changed},
         on_message={PathAsk: partial(cluster.background, prober.answer), PathAnswer: prober.answered},
         tasks=[prober.run],
         rulesets=[prober.ruleset],
+        queries={QUERY: prober.answer_query},
     )
 
 

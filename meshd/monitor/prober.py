@@ -1,31 +1,37 @@
 """Tests the data paths to the hosts that share an overlay network with this one, and answers their tests.
 
 A host sends a probe over the data path (frames.py), and asks by gossip whether it arrived. So each test
-covers one direction, and both hosts learn its result. If the question gets no answer, no outage is recorded,
-because failure detection already reports unreachable hosts. Nothing here affects membership.
+covers one direction, and both hosts learn its result. A question without an answer proves nothing. But if
+failure detection finds that the peer answers only other hosts, all paths to it count as broken. Nothing here
+affects membership.
 """
 
 import contextlib
 import itertools
 from collections import Counter, defaultdict
+from collections.abc import Callable
 from typing import NamedTuple
 
+import msgspec
 import trio
 
 from meshd import shell
 from meshd.alarms import AlarmKind
 from meshd.config import PEERS_NAMED_MAX
-from meshd.errors import KernelError
-from meshd.messages import PathAnswer, PathAsk
+from meshd.errors import BadRequest, KernelError
+from meshd.messages import PathAnswer, PathAsk, Query
 from meshd.model import Address, HostId, NetworkId, text_first, text_ip
 from meshd.monitor import frames
 from meshd.monitor.schedule import Path, Schedule
 from meshd.plan import tunnel
 from meshd.runtime import wakeups
 from meshd.runtime.cluster import Cluster
+from meshd.runtime.streams import FAILURES
 from meshd.state.networks.encrypted import is_encrypted
+from meshd.swim.events import LinkCut
 
 CAPABILITY = "probes"
+QUERY = "probe-arrived"  # replaces PathAsk between hosts that can gossip only over TCP
 ROUND_S = 3.0  # the interval between rounds of path tests; each round tests one peer, so 15 peers take 45 s
 NEW_AFTER_S = 1.0  # delay before a new path's first test, so that both hosts can program their kernels
 ATTEMPTS, ATTEMPT_S = 4, 1.0
@@ -33,6 +39,7 @@ RETRY_FRAMES = 3  # each retry sends this many probes, so that partial loss does
 ARRIVAL_S = 0.05  # how long the receiver waits for a probe after the sender has asked whether it arrived
 
 BROKEN_PATH = AlarmKind("broken-path", check="data plane", fatal=True)
+CUT_LINK = AlarmKind("cut-link", check="data plane")
 
 
 class Outage(NamedTuple):
@@ -59,16 +66,36 @@ class Prober:
         self._answers: dict[tuple[HostId, bytes], trio.MemorySendChannel[bool]] = {}
         self._outgoing: dict[Path, Outage] = {}
         self._incoming: dict[Path, Outage] = {}
+        self._cut: set[HostId] = set()  # the peers that answer other hosts, but not this one
+        self._broken: frozenset[Path] = frozenset()
+        self.listeners: list[Callable[[], None]] = []
+        """Called when the result of ``broken`` has changed."""
         self.ruleset = frames.ruleset()
         self.results = Counter(arrived=0, lost=0, unanswered=0)
 
     def changed(self, _: object = None) -> None:
-        """Note that the endpoints, networks or members have changed."""
+        """Note that the endpoints, networks, services or members have changed."""
         self._stale = True
 
     def outages(self) -> list[Outage]:
         """Return the broken paths from and to this host."""
-        return [*self._outgoing.values(), *self._incoming.values()]
+        me = self._cluster.me
+        cut = {path: Outage(me, *path) for path in self._broken if path.host in self._cut}
+        outgoing = {path: each for path, each in cut.items() if path in self._networks} | self._outgoing
+        return [*outgoing.values(), *self._incoming.values()]
+
+    def broken(self) -> frozenset[Path]:
+        """Return the paths that cannot carry a connection, because at least one direction is broken."""
+        return self._broken
+
+    def link_changed(self, event: LinkCut) -> None:
+        """Note that the link to a peer was cut or restored."""
+        if event.cut:
+            self._cut.add(event.id)
+        else:
+            self._cut.discard(event.id)
+            self._schedule.retest([path for path in self._outgoing if path.host == event.id])
+        self._report()
 
     async def run(self) -> None:
         """Test paths until cancelled."""
@@ -89,10 +116,13 @@ class Prober:
         able = {host for host in cluster.alive() if CAPABILITY in cluster.members[host].facts.features}
         able = (able & cluster.hosts.keys()) - {cluster.me}
         networks = defaultdict(list)
-        for id_ in sorted(cluster.endpoints.networks_of(cluster.me)):
+        for id_ in sorted(cluster.networks_in_use()):
             network = cluster.networks.get(id_)
             if network is not None and network.driver == "overlay":
-                for host in able & cluster.endpoints.hosts_on(id_):
+                hosts = cluster.endpoints.hosts_on(id_)
+                # Every host forwards a published service's clients to the hosts that have endpoints.
+                is_called_by_all = cluster.served.networks.get(id_) and cluster.me in hosts
+                for host in able if is_called_by_all else able & hosts:
                     networks[Path(host, is_encrypted(network))].append(id_)
         self._networks = dict(networks)
         self._schedule.update(self._networks.keys())
@@ -114,8 +144,8 @@ class Prober:
                 if network not in cluster.networks or not cluster.hosts.keys() >= {cluster.me, path.host}:
                     return
                 refusal = self._send(path, network, nonce, RETRY_FRAMES if attempt else 1)
-                cluster.send(path.host, [PathAsk(nonce, network, last=lost == ATTEMPTS - 1)])
                 with trio.move_on_after(ATTEMPT_S):
+                    await self._ask(path.host, PathAsk(nonce, network, last=lost == ATTEMPTS - 1))
                     if await answers.receive():
                         self._arrived(path)
                         return
@@ -130,6 +160,19 @@ class Prober:
         if lost == ATTEMPTS and path in self._networks:
             self._outgoing[path] = Outage(cluster.me, path.host, path.encrypted, refusal)
             self._report()
+
+    async def _ask(self, peer: HostId, ask: PathAsk) -> None:
+        """Ask a peer whether a probe has arrived. The answer, if any, goes to ``answered``."""
+        cluster = self._cluster
+        member = cluster.members.get(peer)
+        if member is None or not member.degraded:
+            cluster.send(peer, [ask])
+            return
+        query = Query(QUERY, msgspec.json.encode((cluster.me, ask)))
+        with contextlib.suppress(*FAILURES, msgspec.DecodeError):
+            reply, *_ = await cluster.streams.query(peer, member.address, query)
+            if (arrived := msgspec.json.decode(reply.body, type=bool | None)) is not None:
+                self.answered(peer, PathAnswer(ask.nonce, arrived))
 
     def _send(self, path: Path, network: NetworkId, nonce: bytes, count: int) -> str:
         """Send ``count`` probes along a path. Return the error message if the kernel refuses, or else ""."""
@@ -161,24 +204,36 @@ class Prober:
 
     async def answer(self, peer: HostId, ask: PathAsk) -> None:
         """Tell a peer whether its probe has arrived. Stay silent if this host was not watching for probes."""
+        if (arrived := await self._has_arrived(peer, ask)) is not None:
+            self._cluster.send(peer, [PathAnswer(ask.nonce, arrived)])
+
+    async def answer_query(self, body: bytes) -> bool | None:
+        """Answer the same question over TCP. Raises BadRequest."""
+        try:
+            peer, ask = msgspec.json.decode(body, type=tuple[bytes, PathAsk])
+        except msgspec.DecodeError as error:
+            raise BadRequest(f"its meshd version does not understand the query: {error}") from None
+        return await self._has_arrived(peer, ask)
+
+    async def _has_arrived(self, peer: HostId, ask: PathAsk) -> bool | None:
+        """Look up and record whether a peer's probe has arrived. Return None if this host cannot tell."""
         cluster = self._cluster
         if not cluster.ready:
-            return
+            return None
         was_listening = bool(self.ruleset.wanted())
         self._refresh()
         network = cluster.networks.get(ask.network)
         if network is None or ask.network not in self._networks.get(Path(peer, is_encrypted(network)), ()):
-            return
+            return None
         await trio.sleep(ARRIVAL_S)
         if not was_listening or self.ruleset.error is not None:
-            return
+            return None
         try:
             seen = await cluster.reconciler.learned(self.ruleset, "arrived")
         except KernelError:
-            return
+            return None
         path = Path(peer, is_encrypted(network))
         arrived = self.ruleset.key("arrived", frames.source_mac(ask.nonce)) in seen
-        cluster.send(peer, [PathAnswer(ask.nonce, arrived)])
         if arrived and self._incoming.pop(path, None) is not None:
             # The path from the peer has recovered, so this host's broken outgoing paths may have too.
             self._schedule.retest(self._outgoing)
@@ -188,8 +243,35 @@ class Prober:
             # The path from the peer is broken, so the path to the peer probably is too.
             self._schedule.retest([path])
             self._report()
+        return arrived
 
     def _report(self) -> None:
+        """Update the alarms, and notify the listeners of any change."""
+        self._report_outages()
+        self._report_cuts()
+        cut = (Path(host, encrypted) for host in self._cut for encrypted in (False, True))
+        broken = frozenset((*self._outgoing, *self._incoming, *cut))
+        if broken != self._broken:
+            self._broken = broken
+            for listener in self.listeners:
+                listener()
+
+    def _report_cuts(self) -> None:
+        cluster = self._cluster
+        if not self._cut:
+            cluster.alarms.clear(CUT_LINK)
+            return
+        others = sorted(map(cluster.host_name, self._cut))
+        summary = (
+            f"{cluster.host_name(cluster.me)} reaches {text_first(others, PEERS_NAMED_MAX)} only through "
+            "other hosts, which relay no container traffic"
+        )
+        kind = msgspec.structs.replace(CUT_LINK, fatal=any(each.host in self._cut for each in self._networks))
+        cluster.alarms.report(
+            kind(summary, "to find the cause, run", remedy=shell.meshctl("ping", others[0]))
+        )
+
+    def _report_outages(self) -> None:
         """Raise or clear the broken-path alarms: one per direction, for VXLAN and for WireGuard."""
         cluster = self._cluster
         for way, outages in (("to", self._outgoing), ("from", self._incoming)):

@@ -22,7 +22,7 @@ from meshd.swim.members import VIEW_ACCUSES, Roster, State, obeyed
 from meshd.swim.others import Others
 from meshd.swim.outbox import Flood, Outbox, drain
 from meshd.swim.own import Answer, OwnClaim
-from meshd.swim.probe import Prober, direct_ack
+from meshd.swim.probe import Prober
 from meshd.swim.relay import Relays
 from meshd.swim.ring import PeriodClock
 
@@ -274,6 +274,6 @@ class Swim:
     def _relay_ack(self, sender: HostId, nonce: int, now: float) -> bool:
         if (relay := self._relays.ack(sender, nonce)) is None:
             return False
-        direct_ack(self.members[sender], relay.sent, now, self._out)
+        self._prober.direct_ack(self.members[sender], relay.sent, now)
         self._out.sends.append((relay.accuser, IndirectAck(relay.asked_nonce)))
         return True

@@ -50,6 +50,13 @@ class MemberDegraded(msgspec.Struct, frozen=True):
     degraded: bool  # True when the problem begins, False when UDP works again
 
 
+class LinkCut(msgspec.Struct, frozen=True):
+    """The member answers other hosts, but answers this host over neither UDP nor TCP."""
+
+    id: HostId
+    cut: bool  # True when the problem begins; False when the member answers again, fails or leaves
+
+
 class MemberRestarting(msgspec.Struct, frozen=True):
     """The member will be back within ``duration_s`` seconds."""
 
@@ -101,5 +108,5 @@ class Paused(msgspec.Struct, frozen=True):
 
 SwimEvent = (
     MemberAlive | MemberChanged | MemberSuspect | MemberFailed | MemberLeft | MemberDegraded
-    | MemberRestarting | SelfAccused | Cloned | WildClaim | DigestSeen | StreamProbe | Paused
+    | MemberRestarting | SelfAccused | Cloned | WildClaim | DigestSeen | StreamProbe | Paused | LinkCut
 )  # fmt: skip

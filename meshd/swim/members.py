@@ -56,6 +56,7 @@ class Member(msgspec.Struct, eq=False):
     suspicion: Suspicion | None = None
     # Since when the member has answered only over TCP; None while UDP works.
     unanswered_since: float | None = None
+    cut_off: bool = False  # the member answers other hosts, but not this one (cutlinks.py)
     rtt_s: float | None = None  # the smoothed round-trip time of direct acks, if any
     last_seen: float | None = None  # when the member's last authenticated datagram arrived; None if none has
     restart_incarnation: int = -1

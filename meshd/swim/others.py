@@ -55,7 +55,7 @@ class Others:
         if member.suspicion is None:
             self._suspicions.stop(member.id)
         if member.state not in PARTICIPATES:
-            member.unanswered_since = None
+            self._prober.forget(member)
         self._prober.wake(now)
         if quiet:
             return

@@ -15,6 +15,7 @@ import msgspec
 from meshd.config import PROBE_PERIOD_S
 from meshd.messages import PingReq
 from meshd.model import HostId, Rng
+from meshd.swim.cutlinks import CutLinks
 from meshd.swim.events import MemberDegraded, StreamProbe
 from meshd.swim.health import PROBE_OK, Health, failed_probe
 from meshd.swim.members import PARTICIPATES, Member, Roster, State
@@ -64,22 +65,35 @@ class Prober:
         self._round: Round | None = None
         self._retry: tuple[HostId, int, float] | None = None
         self._pings: list[tuple[HostId, int]] = []
+        self._cuts = CutLinks(roster, out)
 
     # --- answers ------------------------------------------------------------------------------------------
     def ack(self, sender: HostId, nonce: int, now: float) -> bool:
         """Process an ack. Returns False if it does not match a ping that this host sent to ``sender``."""
         if self._retry is not None and self._retry[:2] == (sender, nonce):
-            direct_ack(self._roster.members[sender], self._retry[2], now, self._out)
+            self.direct_ack(self._roster.members[sender], self._retry[2], now)
             self._retry = None
             return True
         probe = self._round
         if probe is None or (probe.target, probe.nonce) != (sender, nonce):
-            return False
+            if awaited := self._cuts.awaits(sender, nonce):
+                self.direct_ack(self._roster.members[sender], None, now)
+            return awaited
         # Once the target has answered over TCP, several UDP pings share one nonce, so skip the RTT sample.
-        direct_ack(self._roster.members[sender], None if probe.streamed else probe.sent, now, self._out)
+        self.direct_ack(self._roster.members[sender], None if probe.streamed else probe.sent, now)
         probe.direct, probe.again_at = True, math.inf
         self._succeed(probe)
         return True
+
+    def direct_ack(self, member: Member, sent: float | None, now: float) -> None:
+        """Record that a ping was answered over UDP: the link works, and has this round-trip time."""
+        if sent is not None:
+            rtt = now - sent
+            member.rtt_s = rtt if member.rtt_s is None else member.rtt_s + RTT_GAIN * (rtt - member.rtt_s)
+        self._cuts.clear(member)
+        if member.degraded:
+            member.unanswered_since = None
+            self._out.events.append(MemberDegraded(member.id, degraded=False))
 
     def indirect_ack(self, sender: HostId, nonce: int) -> None:
         """Process the report of a host that pinged the target on this host's behalf, and got an answer."""
@@ -102,6 +116,7 @@ class Prober:
         probe = self._round
         if probe is not None and (probe.target, probe.nonce) == (target, nonce):
             probe.streamed = True
+            self._cuts.clear(self._roster.members[target])
             probe.again_at = math.inf if probe.direct else now
 
     # --- time ---------------------------------------------------------------------------------------------
@@ -146,6 +161,11 @@ class Prober:
         elif self._clock.starts == math.inf:
             self._clock.start(now)
 
+    def forget(self, member: Member) -> None:
+        """Drop what is known about the link to a member that has failed or left."""
+        member.unanswered_since = None
+        self._cuts.clear(member)
+
     def cancel(self, now: float) -> None:
         """Cancel the running probe, whose outcome is meaningless because this host was paused."""
         self._round = self._retry = None
@@ -166,6 +186,7 @@ class Prober:
             self._round = Round(target, incarnation, self.nonce(), now, scale, now + PROBE_TIMEOUT_S * scale)
             self._pings.append((target, self._round.nonce))
         self._retry_failed(now)
+        self._pings += self._cuts.pings(now)
 
     def _escalate(self, probe: Round, now: float) -> None:
         probe.escalate_at = math.inf
@@ -201,6 +222,7 @@ class Prober:
                 self._out.events.append(MemberDegraded(target.id, degraded=True))
             return None
         if probe.acked:
+            self._cuts.doubt(target.id, probe.nonce)
             return None
         self._health.note(failed_probe(len(probe.helpers), len(probe.nacks)))
         return probe
@@ -217,13 +239,3 @@ class Prober:
         if failed and self._rng.random() < share:
             self._retry = (self._rng.choice(failed), self.nonce(), now)
             self._pings.append(self._retry[:2])
-
-
-def direct_ack(member: Member, sent: float | None, now: float, out: Outbox) -> None:
-    """Record that a ping was answered over UDP: end any degraded state, and update the round-trip time."""
-    if sent is not None:
-        rtt = now - sent
-        member.rtt_s = rtt if member.rtt_s is None else member.rtt_s + RTT_GAIN * (rtt - member.rtt_s)
-    if member.degraded:
-        member.unanswered_since = None
-        out.events.append(MemberDegraded(member.id, degraded=False))

@@ -246,6 +246,20 @@ def test_a_firewall_that_drops_gossip_over_udp_is_opened(site, source, says):
     all_is_well(site)
 
 
+@remedy("cut-link")
+def test_the_advice_for_two_hosts_that_reach_each_other_only_through_a_third_finds_the_rule(site3):
+    one, two, three = site3.lab.hosts
+    site3.run("host1: iptables -A INPUT -s 192.0.2.2 -j DROP", check=True)
+    ping = printed(one, f"host1 reaches host2 only through other hosts.*; {PING}")
+    printed(two, "(host2 reaches host1 only through other hosts)")
+    assert not site3.flows("web db")
+    assert "only through" not in three.meshctl("status").stdout
+    ids = {each["name"]: each["id"] for each in one.get("members")}
+    assert {"from": ids["host1"], "to": ids["host2"], "transport": "vxlan"} in three.get("paths")["broken"]
+    follow(site3, cause(one, ping, "host1 drops"))
+    all_is_well(site3)
+
+
 @remedy("send-errors")
 def test_the_advice_for_a_send_error_finds_the_rule(site):
     site.run("host1: iptables -A OUTPUT -p udp --dport 7947 -j DROP", check=True)

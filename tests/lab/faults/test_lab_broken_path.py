@@ -94,6 +94,30 @@ def test_partial_loss_is_no_outage(lab3, overlay, attach):
     assert count(first, "lost") == lost
 
 
+@pytest.mark.long
+def test_a_path_is_tested_between_hosts_that_gossip_only_over_tcp(lab3, overlay, attach):
+    first, second, _ = lab3.hosts
+    attach(first, overlay), attach(second, overlay)
+    with dropping(second, "input", f"ip saddr {first.address} meta l4proto udp"):
+        assert "from host1 to host2" in reported(first)
+    healed(lab3)
+
+
+@pytest.mark.long
+def test_a_host_that_only_forwards_a_published_service_tests_its_paths(lab3, new_network, attach):
+    first, second, third = lab3.hosts
+    network = new_network()
+    attach(second, network)
+    second.json("service", "create", network, "shop", "--port", "80", "--publish", "8080:80")
+    try:
+        with dropping(second, "input", f"ip saddr {first.address} udp dport 4789"):
+            assert "from host1 to host2" in reported(first)
+            assert not outages(third)
+        healed(lab3)
+    finally:
+        second.json("service", "rm", "shop")
+
+
 @pytest.fixture(scope="module")
 def tunnels(lab3):
     with wireguard.on_hosts(*lab3.hosts[:2]):

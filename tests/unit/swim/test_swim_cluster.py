@@ -9,6 +9,7 @@ from meshd.messages import Ping
 from meshd.model import Rank
 from meshd.swim.events import (
     Cloned,
+    LinkCut,
     MemberDegraded,
     MemberFailed,
     MemberLeft,
@@ -64,6 +65,43 @@ def test_a_host_that_one_other_cannot_reach_is_saved_by_helpers():
     net.streams = False
     net.run(60)
     assert not net.logged(MemberSuspect)
+
+
+@pytest.mark.parametrize("cut", [{(0, 1), (1, 0)}, {(0, 1)}], ids=["both ways", "one way"])
+def test_both_ends_report_a_cut_link_until_it_is_restored(cut):
+    net = Net(4)
+    net.cut |= cut
+    net.streams = False
+    net.run(30)
+    found = sorted((n, event.id, event.cut) for _, n, event in net.logged(LinkCut))
+    assert found == [(0, host_id(1), True), (1, host_id(0), True)]
+    net.cut.clear()
+    net.run(2)
+    assert [event.cut for _, _, event in net.logged(LinkCut)] == [True, True, False, False]
+
+
+def test_a_link_to_a_host_that_then_fails_no_longer_counts_as_cut():
+    net = Net(4)
+    net.cut |= {(0, 1), (1, 0)}
+    net.streams = False
+    net.run(15)
+    net.crash(1)
+    net.run(30)
+    assert [event.cut for _, n, event in net.logged(LinkCut) if n == 0] == [True, False]
+
+
+def test_a_short_interruption_a_crash_and_blocked_udp_are_no_cut_link():
+    net = Net(4)
+    net.streams = False
+    net.cut |= {(0, 1), (1, 0)}
+    net.run(3.5)
+    net.cut.clear()
+    net.crash(3)
+    net.run(20)
+    net.streams = True
+    net.cut |= {(0, 1), (1, 0)}
+    net.run(20)
+    assert not net.logged(LinkCut)
 
 
 def test_two_hosts_whose_udp_is_blocked_stay_alive_by_stream_and_show_it():

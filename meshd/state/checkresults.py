@@ -1,0 +1,76 @@
+"""Reads and writes the results of health checks in an endpoint's record. No I/O.
+
+``passing`` and ``failing`` hold the result at the endpoint's first address, which is all that earlier
+versions read. ``check_details`` has an entry only where that is not the whole truth: the backend is slow, or
+its IPv6 address has another result. Earlier versions treat a slow backend as unchecked, so they too use it
+only as a last resort.
+"""
+
+import enum
+from collections.abc import Collection, Sequence
+
+import msgspec
+
+from meshd.model import Endpoint
+
+
+class Result(enum.StrEnum):
+    """The result of a service's health check at one address of a backend."""
+
+    PASSING = "passing"
+    SLOW = "slow"  # the check passed until recently and now times out, so the backend may just be busy
+    FAILING = "failing"
+    UNCHECKED = "unchecked"
+
+
+def result(endpoint: Endpoint, service: str, version: int = 4) -> Result:
+    """Return the result for one IP version. An endpoint with one address has the same result for both."""
+    if service in endpoint.passing:
+        first = Result.PASSING
+    else:
+        first = Result.FAILING if service in endpoint.failing else Result.UNCHECKED
+    for entry in endpoint.check_details:
+        name, *words = entry.split(" ")
+        if name == service and len(words) >= 2 and {*words[:2]} <= {*Result}:
+            v4, v6 = map(Result, words[:2])
+            # After a rollback, the endpoint's host updates only ``passing`` and ``failing``.
+            if first is (Result.UNCHECKED if v4 is Result.SLOW else v4):
+                return v6 if version == 6 else v4
+    return first
+
+
+def with_results(endpoint: Endpoint, services: Collection[str], results: Sequence[Result]) -> Endpoint:
+    """Return the record with the results of these services' check: one for each IP version, IPv4 first."""
+    first, last = results[0], results[-1]
+    rest = _without(endpoint, services)
+    is_plain = first is last and first is not Result.SLOW
+    details = () if is_plain else (f"{name} {first} {last}" for name in services)
+    return msgspec.structs.replace(
+        endpoint,
+        passing=tuple(sorted((*rest.passing, *(services if first is Result.PASSING else ())))),
+        failing=tuple(sorted((*rest.failing, *(services if first is Result.FAILING else ())))),
+        check_details=tuple(sorted((*rest.check_details, *details))),
+    )
+
+
+def services_of(endpoint: Endpoint) -> set[str]:
+    """Return the names of the services for which the record has a result."""
+    return {*endpoint.passing, *endpoint.failing, *map(_name, endpoint.check_details)}
+
+
+def only(services: Collection[str], endpoint: Endpoint) -> Endpoint:
+    """Return the record without the results of all other services."""
+    return _without(endpoint, services_of(endpoint).difference(services))
+
+
+def _without(endpoint: Endpoint, services: Collection[str]) -> Endpoint:
+    return msgspec.structs.replace(
+        endpoint,
+        passing=tuple(name for name in endpoint.passing if name not in services),
+        failing=tuple(name for name in endpoint.failing if name not in services),
+        check_details=tuple(entry for entry in endpoint.check_details if _name(entry) not in services),
+    )
+
+
+def _name(entry: str) -> str:
+    return entry.partition(" ")[0]
