@@ -32,7 +32,7 @@ from meshd.kernel.host.underlay import HostRoute, Underlay
 from meshd.kernel.netlink import netlink
 from meshd.kernel.netlink.own_events import OwnEvents
 from meshd.kernel.netlink.watch import Watch
-from meshd.kernel.rows import addresses, bridgerules
+from meshd.kernel.rows import addresses, bridgerules, returnroutes
 from meshd.kernel.rows.prefetch import Prefetch
 from meshd.kernel.wireguard.tunnel import Wireguard
 from meshd.plan import names
@@ -190,6 +190,10 @@ class Namespace:
         bridges of this cluster that may already have a rule. Those that are not in ``bridges`` lose it.
         """
         bridgerules.ensure(self._netlink, bridges, ours)
+
+    def route_back(self, marks: Mapping[str, int], ours: Set[str]) -> None:
+        """Route packets with each bridge's mark into that bridge. The rest of ``ours`` lose that route."""
+        returnroutes.ensure(self._netlink, marks, ours)
 
     def forget_connections(self, changed: FlowChanges) -> None:
         """Delete the conntrack entries that ``changed`` has made stale."""

@@ -38,6 +38,16 @@ NAME_TABLE = 7953
 Only the name server's answers use it, and packets that such a network sends to its own services.
 """
 
+OWN_MARKS = range(0x1000, 0x4000)
+"""The marks of the packets that this host sends into a network for services: health checks, and replies to
+clients that another host forwards. A firewall that denies outgoing traffic gets accept rules for them."""
+
+RETURN_MARK, RETURN_MASK = 0x0800_0000, 0x0800_FFFF
+"""The packet marks of requests that other hosts forward to a local backend (services/returnpath.py).
+
+The low 16 bits stand for the network. The mask ignores the bits that other programs usually add.
+"""
+
 FORWARDED_QUERY = "0:35"
 """The packet priority that labels a DNS query which a container forwards for another machine. The name server
 knows its clients by source address, so such a query is not redirected to it. A packet mark could collide with

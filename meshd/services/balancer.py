@@ -11,6 +11,7 @@ from meshd.plan.elements import Elements
 from meshd.plan.served import Served
 from meshd.services import elements, flows, rules
 from meshd.services.hostports import HostPort, published_ports
+from meshd.services.returnpath import ReturnPaths
 from meshd.services.spec import PROTOCOLS, PortMap, port_maps
 from meshd.services.table import Backend, ServiceId, ServiceTable
 from meshd.state.endpoints import EndpointIndex
@@ -34,6 +35,7 @@ class Balancer:
         self._endpoints = endpoints
         self.rules = rules.services(me, self._attaching)
         self.published = rules.published()
+        self.return_paths = ReturnPaths(self.published)
         self.rulesets = (self.rules, self.published)
         self.publishers: dict[HostPort, set[ServiceId]] = {}
         """The services that publish each host port. A port has several only if hosts claimed it at once."""
@@ -156,9 +158,11 @@ class Balancer:
         returns = service.published and endpoint.host == self._me and self._is_overlay(service.network)
         hops = elements.next_hops(self.published, service, endpoint) if returns else {}
         self._put_next_hops((id_, endpoint_id), hops)
+        self.return_paths.put(endpoint.network, (id_, endpoint_id), needed=bool(hops))
 
     def _unroute(self, id_: ServiceId, endpoint_id: EndpointId) -> None:
-        del self._routed[id_][endpoint_id]
+        endpoint = self._routed[id_].pop(endpoint_id)
+        self.return_paths.put(endpoint.network, (id_, endpoint_id), needed=False)
         if not self._routed[id_]:
             del self._routed[id_]
         self._routed_for[endpoint_id].discard(id_)

@@ -42,6 +42,8 @@ class DataPlane:
         # The bridges of internal networks for which routing rules are installed.
         self._ruled: set[str] = set()
         self._rules_due = True  # whether to write the routing rules for internal networks' services again
+        # The marks that have routes back to forwarded clients, or None if the kernel has to be read again.
+        self._routed_back: dict[str, int] | None = None
         table.listeners.append(self._note)
 
     def _note(self, id_: ServiceId) -> None:
@@ -123,11 +125,14 @@ class DataPlane:
         self.follow_hosts()
         self._ports_due |= bool(self.balancer.publishers)
         self._rules_due |= bool(self._ruled)
+        if self._routed_back:
+            self._routed_back = None
         await self._tidy()
 
     async def _tidy(self) -> None:
         async with self._tidying:
             await self._route_internal_networks()
+            await self._route_back()
             if self._ports_due:
                 self._ports_due = False
                 await self._check_ports()
@@ -141,6 +146,15 @@ class DataPlane:
         if ours and (wanted != self._ruled or self._rules_due):
             await cluster.reconciler.in_kernel_thread(cluster.kernel.route_within, wanted, ours)
             self._ruled, self._rules_due = wanted, False
+
+    async def _route_back(self) -> None:
+        cluster, marks = self._cluster, self.balancer.return_paths.marks
+        if marks != self._routed_back:
+            if marks:
+                await cluster.reconciler.settled()  # the routes need the bridges
+            ours = {*map(names.bridge, cluster.networks), *(self._routed_back or ())}
+            await cluster.reconciler.in_kernel_thread(cluster.kernel.route_back, marks, ours)
+            self._routed_back = marks
 
     async def _check_ports(self) -> None:
         """Start forwarding the published ports that are free on this host, and raise alarms for the others.

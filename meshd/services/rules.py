@@ -99,6 +99,7 @@ _INET = """\
 
 	chain m_output {
 		type nat hook output priority -110; policy accept;
+		meta priority HEALTH_CHECK meta mark set CHECK_MARK
 		IPV daddr @m_from_hostV goto m_service
 		ip6 daddr ::1 accept
 		jump m_host_port
@@ -155,7 +156,8 @@ meta l4proto . ct original proto-dst @m_portsV goto m_called_port
 _PUBLISHED = """\
 	chain m_requests {
 		type filter hook prerouting priority raw; policy accept;
-		iifname "BRIDGES*" ct original zone set ether saddr map @m_zonesV
+		iifname "BRIDGES*" ct original zone set ether saddr map @m_zonesV \
+meta mark set iifname map @m_returnsV
 	}
 
 	chain m_replies {
@@ -215,6 +217,7 @@ def published() -> Ruleset:
         # Maps the source MAC of a host that forwards clients here to that host's conntrack zone.
         sets[f"zones{version}"] = SetSpec(family, ("ether_addr",), ("ct zone",))
         sets[f"marks{version}"] = SetSpec(family, ("ct zone",), ("mark",))
+        sets[f"returns{version}"] = SetSpec(family, ("ifname",), ("mark",))  # see returnpath.py
         sets[f"next_hops{version}"] = SetSpec(family, (ip,), (ip,))  # backend's address -> service's address
     chains = {family: _render(_PUBLISHED, version) for version, (family, _) in _FAMILIES.items()}
     return Ruleset("published", sets, chains)
@@ -253,6 +256,8 @@ def _render(text: str, versions: str = "46") -> str:
         "BRIDGES": names.BRIDGE,
         "PORTS": names.VETH,
         "VXLANS": names.VXLAN,
+        "HEALTH_CHECK": names.HEALTH_CHECK,
+        "CHECK_MARK": f"{names.OWN_MARKS[0]:#x}",
         "SERVICES_MAC": text_mac(SERVICES_MAC),
     }
     return functools.reduce(

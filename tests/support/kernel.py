@@ -85,6 +85,9 @@ class FakeKernel:
     def route_within(self, bridges, ours):
         pass
 
+    def route_back(self, marks, ours):
+        pass
+
     def forget_connections(self, changed):
         pass
 

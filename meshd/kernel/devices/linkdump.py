@@ -32,10 +32,11 @@ They also set arp_announce and arp_ignore, so that Linux does not answer ARP for
 on this device.
 """
 
-ACCEPT_LOCAL = {8: 2, 23: 1}
+ACCEPT_LOCAL = {8: 2, 23: 1, 24: 1}
 """The sysctls that let a device accept packets whose source is one of the host's addresses.
 
-They turn on accept_local (number 23), and the loose rp_filter (number 8) that accept_local needs.
+They turn on accept_local (number 23), and the loose rp_filter (number 8) that accept_local needs. They also
+turn on src_valid_mark (24), so that this filter finds the route back to a client that another host forwards.
 """
 
 QUIET = {6: 0}  # the IPv4 sysctl that stops a device from sending ICMP redirects: send_redirects = 0
