@@ -435,12 +435,12 @@ class Service(Extensible, frozen=True, array_like=True, gc=False):
     # The id of the grant that reserves the service's addresses; b"" on a `bridge` network.
     grant: Annotated[bytes, msgspec.Meta(max_length=16)] = b""
     created_ms: U64 = 0
-    # Service port and backend port, as in "80:8000/tcp".
+    # Service port and backend port, as in "80:8000/tcp", or two ranges (plan/portranges.py).
     ports: Annotated[tuple[Short, ...], msgspec.Meta(max_length=256)] = ()
     # The labels that an endpoint must have to be a backend. If empty, the backends are the endpoints whose
     # name or alias is the service's name or, if ``label`` is set, whose containers declare the service.
     selector: Annotated[tuple[Short, ...], msgspec.Meta(max_length=64)] = ()
-    # Host port and service port, as in "8080:80/tcp".
+    # Host port and service port, as in "8080:80/tcp", or two ranges. An address or subnet may come first.
     published: Annotated[tuple[Short, ...], msgspec.Meta(max_length=256)] = ()
     check: Short = ""  # the health check, such as "tcp:80" (services/checkspec.py)
     affinity: bool = False  # connections from one client address all go to the same backend
@@ -452,6 +452,7 @@ class Service(Extensible, frozen=True, array_like=True, gc=False):
     owner: Annotated[str, msgspec.Meta(max_length=512)] = ""  # PROJECT/SERVICE, if that label is from Compose
     # True if an operator created the service. Earlier meshd versions set neither this nor ``label``.
     manual: bool = False
+    spread: bool = False  # published ports use all backends, instead of preferring the called host's own
 
 
 class Rule(Extensible, frozen=True, array_like=True, gc=False):

@@ -16,8 +16,9 @@ from meshd import shell
 from meshd.alarms import Alarm, AlarmKind
 from meshd.errors import BadRequest, Conflict, MeshdError
 from meshd.model import Endpoint, Service, text_first, text_id
+from meshd.plan import portranges
 from meshd.runtime.cluster import Cluster
-from meshd.services import hostports, labelspec, manage, records, spec
+from meshd.services import labelspec, manage, records, spec
 from meshd.services.declarations import Declarations, is_running, owner_of
 from meshd.services.labelspec import LABEL
 from meshd.services.records import Source
@@ -193,14 +194,13 @@ class Declared:
         Renaming a service, or moving it to another network, leaves such a service behind.
         """
         project = owner.partition("/")[0]
-        ports = {(each.port, each.protocol) for each in spec.port_maps(settings.published)}
+        ports = portranges.readable(settings.published)
         for id_, other in [*self._table.items()] if project and ports else ():
-            is_sibling = other.owner.partition("/")[0] == project and id_ in self._table
-            if not is_sibling or ports.isdisjoint(hostports.published_ports(other)):
+            if other.owner.partition("/")[0] != project or id_ not in self._table:
                 continue
-            if not (self._declarations.declarers(id_) or self._held(id_)):
-                maps = spec.port_maps(other.published)
-                kept = tuple(str(each) for each in maps if (each.port, each.protocol) not in ports)
+            theirs = portranges.readable(other.published)
+            kept = tuple(str(each) for each in theirs if not any(map(each.shared, ports)))
+            if len(kept) < len(theirs) and not (self._declarations.declarers(id_) or self._held(id_)):
                 await self._narrow(other, spec.settings_of(other)._replace(published=kept))
 
     async def _narrow(self, service: Service, allowed: Settings) -> None:

@@ -1,6 +1,7 @@
 """Finds out whether the ports that a service publishes are free on the hosts."""
 
-from collections.abc import Collection
+from collections import Counter
+from collections.abc import Collection, Iterable, Sequence
 from contextlib import suppress
 
 import msgspec
@@ -8,8 +9,12 @@ import trio
 
 from meshd.errors import Conflict, Unavailable
 from meshd.hosts import queries
-from meshd.model import HostId, Network, Service, text_first
-from meshd.plan.publish import Publication
+from meshd.kernel.firewall.nft import ForeignPort
+from meshd.kernel.host.sockets import Listener
+from meshd.model import HostId, Service, text_first
+from meshd.plan import portranges, publish
+from meshd.plan.portranges import PortRange
+from meshd.plan.publish import PortIndex, Publication
 from meshd.runtime.cluster import Cluster
 from meshd.services.spec import PROTOCOLS, port_maps
 
@@ -25,8 +30,9 @@ HostPort = tuple[int, str]
 class Question(msgspec.Struct, frozen=True):
     """Asks a host whether it can publish these ports."""
 
-    ports: list[HostPort]
+    ports: list[HostPort]  # single ports on every address
     families: list[int]  # the IP versions to publish in: 4, 6 or both
+    ranges: tuple[str, ...] = ()  # port ranges, and ports on an address, as records store them
 
 
 class Taken(msgspec.Struct, frozen=True):
@@ -34,6 +40,7 @@ class Taken(msgspec.Struct, frozen=True):
 
     port: HostPort
     holder: str  # what uses the port, such as "a socket of uid 0", for messages
+    absent: str = ""  # instead of a holder: the asked range, if the host has none of its addresses
 
 
 def published_ports(service: Service) -> list[HostPort]:
@@ -41,44 +48,76 @@ def published_ports(service: Service) -> list[HostPort]:
     return [(each.port, each.protocol) for each in port_maps(service.published)]
 
 
-def families_of(network: Network) -> list[int]:
-    """Return the IP versions in which a network's services are published."""
-    return sorted({6 if ":" in subnet.cidr else 4 for subnet in network.subnets})
+class PortUsers:
+    """A snapshot of the sockets, endpoints and other daemons that use this host's ports."""
+
+    def __init__(self, addresses: Collection[bytes]) -> None:
+        self._addresses = addresses
+        self._users: PortIndex[str] = PortIndex()
+
+    @classmethod
+    async def read(cls, cluster: Cluster) -> "PortUsers":
+        """Take the snapshot. Raises KernelError."""
+        in_kernel, kernel = cluster.reconciler.in_kernel_thread, cluster.kernel
+        users = cls(await in_kernel(kernel.local_addresses))
+        for other in await in_kernel(kernel.published_elsewhere):
+            users._add(f"another cluster's daemon (table inet {other.table})", other)
+        for listener in await in_kernel(kernel.listeners):
+            users._add(f"a socket of uid {listener.uid}", listener)
+        for holder, port in (
+            ("the overlay networks' traffic", cluster.settings.vxlan.port),
+            ("the encrypted networks' traffic", cluster.settings.wireguard.port),
+        ):
+            users._users.add(holder, Publication(0, None, port, port, 1, PROTOCOLS["udp"]))
+        for id_ in cluster.attachments:
+            if (endpoint := cluster.endpoints.get(id_)) is not None:
+                for each in publish.readable(endpoint.published):
+                    users._users.add(f"endpoint {endpoint.name}", each)
+        return users
+
+    def _add(self, holder: str, user: Listener | ForeignPort) -> None:
+        family = user.families[0] if len(user.families) == 1 else 0
+        self._users.add(holder, Publication(family, user.address, user.port, user.port, 1, user.protocol))
+
+    def has_address(self, wanted: PortRange) -> bool:
+        """Return whether this host has an address on which ``wanted`` would be open."""
+        if wanted.where is None or wanted.where.is_loopback or not wanted.where.prefixlen:
+            return True
+        return any(map(wanted.has_address, self._addresses))
+
+    def holders(self, wanted: PortRange, families: Iterable[int]) -> dict[int, str]:
+        """Return those ports of ``wanted`` that are in use in the IP versions ``families``, and by what."""
+        found: dict[int, str] = {}
+        versions = {*filter(wanted.has_family, families)}
+        for holder, used in self._users.clashing(wanted.on_all_addresses()):
+            # A socket on every address is no obstacle on a host that lacks the published address.
+            meets = self.has_address(wanted) if used.address is None else wanted.has_address(used.address)
+            if meets and versions.intersection(used.families()):
+                found |= {port: holder for port, _ in used.ports() if port in wanted.ports}
+        return found
 
 
 async def taken_here(cluster: Cluster, question: Question) -> list[Taken]:
-    """Return those of the ports in ``question`` that are in use on this host. Raises KernelError.
-
-    A socket, an endpoint's published port, meshd itself or another cluster's daemon may use a port.
-    """
-    in_kernel, families = cluster.reconciler.in_kernel_thread, set(question.families)
-    holders = {
-        (other.port, other.protocol): f"another cluster's daemon (table inet {other.table})"
-        for other in await in_kernel(cluster.kernel.published_elsewhere)
-        if families.intersection(other.families)
-    }
-    for listener in await in_kernel(cluster.kernel.listeners):
-        if families.intersection(listener.families):
-            holders[listener.port, listener.protocol] = f"a socket of uid {listener.uid}"
-    holders[cluster.settings.vxlan.port, PROTOCOLS["udp"]] = "the overlay networks' traffic"
-    holders[cluster.settings.wireguard.port, PROTOCOLS["udp"]] = "the encrypted networks' traffic"
-    found = []
-    for port, protocol in question.ports:
-        number = PROTOCOLS.get(protocol, 0)
-        holder = holders.get((port, number))
-        for family in families:
-            for id_, _ in cluster.published.clashing(Publication(family, None, port, port, 1, number)):
-                holder = f"endpoint {cluster.endpoints[id_].name}"
-        if holder is not None:
-            found.append(Taken((port, protocol), holder))
+    """Return the first port of each range in ``question`` that is in use on this host. Raises KernelError."""
+    users, found = await PortUsers.read(cluster), []
+    singles = (PortRange(port, port, protocol) for port, protocol in question.ports if protocol in PROTOCOLS)
+    for each in (*singles, *portranges.readable(question.ranges)):
+        if holders := users.holders(each, question.families):
+            found.append(Taken((min(holders), each.protocol), holders[min(holders)]))
+        elif not users.has_address(each):
+            found.append(Taken((each.port, each.protocol), "", absent=str(each)))
     return found
 
 
-async def check(cluster: Cluster, hosts: Collection[HostId], question: Question) -> list[str]:
-    """Ask the hosts whether the ports are free, and return a warning if some did not answer.
+async def check(
+    cluster: Cluster, hosts: Collection[HostId], wanted: Sequence[PortRange], families: list[int]
+) -> list[str]:
+    """Ask the hosts whether the ports are free. Warn if some did not answer, or if none has an address.
 
     Raises Conflict, naming the hosts on which a port is taken.
     """
+    singles = sorted((each.port, each.protocol) for each in wanted if each.is_plain)
+    question = Question(singles, families, tuple(str(each) for each in wanted if not each.is_plain))
     answers: dict[HostId, list[Taken]] = {}
     limiter, alive = trio.CapacityLimiter(ASKED_AT_ONCE), set(cluster.alive())
 
@@ -94,6 +133,7 @@ async def check(cluster: Cluster, hosts: Collection[HostId], question: Question)
         f"port {each.port[0]}/{each.port[1]} is taken on {cluster.host_name(host)} by {each.holder}"
         for host, taken in answers.items()
         for each in taken
+        if each.holder
     )
     if conflicts:
         raise Conflict(
@@ -102,4 +142,11 @@ async def check(cluster: Cluster, hosts: Collection[HostId], question: Question)
         )
     silent = text_first(sorted(map(cluster.host_name, set(hosts) - answers.keys())), NAMED_MAX)
     unchecked = f"the published ports were not checked on {silent}, which did not answer"
-    return [f"{unchecked}; meshctl doctor --all reports any conflict later"] if silent else []
+    if silent:
+        return [f"{unchecked}; meshctl doctor --all reports any conflict later"]
+    absent = Counter(each.absent for taken in answers.values() for each in taken)
+    return [
+        f"no host has an address for {text}; the port opens on a host when it gets one"
+        for text in question.ranges
+        if absent[text] == len(answers)
+    ]

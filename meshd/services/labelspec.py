@@ -10,12 +10,13 @@ from meshd.services.spec import Settings
 
 LABEL = "meshd.service"
 FORM = (
-    "[NAME] PORT[:BACKEND_PORT]... [publish=HOST_PORT:PORT] [https=HOST_NAME] [check=CHECK] [affinity] "
-    "[network=NETWORK]"
+    "[NAME] PORT[:BACKEND_PORT]... [publish=[ADDRESS:]HOST_PORT:PORT] [https=HOST_NAME] [check=CHECK] "
+    "[affinity] [spread] [network=NETWORK]"
 )
 UNUSABLE = "?"  # the ``Endpoint.declares`` of a container whose label is invalid or not yet applied
 
-_PORT = re.compile(r"[0-9]+([:/].*)?")
+_PORT = re.compile(r"[0-9]+(-[0-9]+)?([:/].*)?")
+_NAME_OR_RANGE = re.compile(r"[0-9]+-[0-9]+")
 
 
 class Declaration(NamedTuple):
@@ -32,7 +33,7 @@ def parse(text: str, default_name: str) -> Declaration:
     If the label gives no service name, ``default_name`` is used.
     """
     words, name = text.split(), default_name
-    if words and not _PORT.fullmatch(words[0]) and "=" not in words[0] and words[0] != "affinity":
+    if _starts_with_name(words):
         name = words.pop(0)
     ports, options = [], dict[str, list[str]](publish=[], https=[], check=[], network=[])
     for word in words:
@@ -41,14 +42,22 @@ def parse(text: str, default_name: str) -> Declaration:
             ports.append(word)
         elif value and key in options and (key in ("publish", "https") or not options[key]):
             options[key].append(value)
-        elif word != "affinity":
+        elif word not in ("affinity", "spread"):
             raise BadRequest(f"{word[:80]!r} is unknown or repeated", f"write {FORM}")
     if not name or not ports:
         raise BadRequest(f"it names no {'port' if name else 'service'}", f"write {FORM}")
     wanted = Settings(
         tuple(ports), (), tuple(options["publish"]), "".join(options["check"]), "affinity" in words
-    )._replace(https=tuple(options["https"]))
+    )._replace(https=tuple(options["https"]), spread="spread" in words)
     return Declaration(spec.parse_name(name), spec.parse_settings(wanted), "".join(options["network"]))
+
+
+def _starts_with_name(words: list[str]) -> bool:
+    if words and _NAME_OR_RANGE.fullmatch(
+        words[0]
+    ):  # "1-2 80" was a name and a port before there were ranges
+        return any(map(_PORT.fullmatch, words[1:]))
+    return bool(words) and not _PORT.fullmatch(words[0]) and "=" not in words[0] and words[0] != "affinity"
 
 
 def text(name: str, settings: Settings) -> str:
@@ -57,7 +66,7 @@ def text(name: str, settings: Settings) -> str:
     words += (f"publish={each}" for each in sorted(settings.published))
     words += (f"https={each}" for each in settings.https)
     words += [f"check={settings.check}"] if settings.check else []
-    return " ".join(words + ["affinity"] * settings.affinity)
+    return " ".join(words + ["affinity"] * settings.affinity + ["spread"] * settings.spread)
 
 
 def text_of(service: Service) -> str:
@@ -86,4 +95,6 @@ def update_flags(service: Service, wanted: Settings) -> list[str]:
             flags += [word for value in declared for word in (f"--{option}", value)] or [f"--no-{option}"]
     if wanted.affinity != service.affinity:
         flags.append("--affinity" if wanted.affinity else "--no-affinity")
+    if wanted.spread != service.spread:
+        flags.append("--spread" if wanted.spread else "--no-spread")
     return flags

@@ -1,6 +1,7 @@
 """Creates, finds, updates and removes services. records.py explains their versions and addresses."""
 
-from collections.abc import Iterable
+import itertools
+from collections.abc import Collection
 from typing import NamedTuple
 
 import msgspec
@@ -9,6 +10,8 @@ from meshd.addresses import obtain, space
 from meshd.errors import BadRequest, Conflict, NotFound
 from meshd.model import ID_BYTES, Item, Kind, Service
 from meshd.networks import encryption, networks, peer_waits
+from meshd.plan import portranges
+from meshd.plan.portranges import PortRange
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.tables import Tables
 from meshd.services import hostports, records, spec
@@ -47,7 +50,8 @@ async def create(cluster: Cluster, request: ServiceRequest, source: Source = rec
         facts, id_ = networks.facts(network), service_id(network.id, name)
         spec.check_network(facts, settings)
         if id_ not in table:
-            _check_new(cluster, network, name)
+            _check_new(cluster, network)
+            check_supported(cluster, network, name, settings, None)
             warnings = await check_published(cluster, network, settings, ())
             if await _write_new(cluster, network, name, settings, source):
                 return Outcome(id_, True, warnings + await cluster.part(DataPlane).settled())
@@ -86,7 +90,8 @@ async def _write_update(cluster: Cluster, item: Item, settings: Settings, source
     service = records.body_of(item)
     network = networks.by_id(cluster, service.network)
     spec.check_network(networks.facts(network), settings)
-    warnings = await check_published(cluster, network, settings, hostports.published_ports(service))
+    check_supported(cluster, network, service.name, settings, spec.settings_of(service))
+    warnings = await check_published(cluster, network, settings, portranges.readable(service.published))
     if _record(cluster, item.id) != item:
         raise Conflict(f"another host has just changed service {service.name}", "try again")
     await cluster.commit([records.updated(item, settings, cluster.me, source)])
@@ -167,38 +172,53 @@ def _record(tables: Tables, id_: ServiceId) -> Item:
     return item
 
 
-def _check_new(cluster: Cluster, network: Item, name: str) -> None:
+def _check_new(cluster: Cluster, network: Item) -> None:
     facts = networks.facts(network)
     if facts.removing:
         raise Conflict(f"network {facts.name} is being removed", "choose another network")
     if len(cluster.part(ServiceTable)) >= spec.SERVICES_MAX:
         raise Conflict(f"there are {spec.SERVICES_MAX} services, which is the limit", "remove unused ones")
-    if not networks.is_local(network):
-        capabilities.require(CAPABILITY, cluster.members.values(), cluster.gone(), f"create service {name}")
+
+
+def check_supported(
+    cluster: Cluster, network: Item, name: str, settings: Settings, before: Settings | None
+) -> None:
+    """Raise Conflict unless all hosts support a new service, or the options that ``before`` lacks."""
+    if networks.is_local(network):
+        return
+    members, gone = cluster.members.values(), cluster.gone()
+    if before is None:
+        capabilities.require(CAPABILITY, members, gone, f"create service {name}")
+    had = {} if before is None else spec.capabilities_for(before)
+    for option, capability in spec.capabilities_for(settings).items():
+        if option not in had:
+            capabilities.require(capability, members, gone, f"give service {name} the option {option}")
 
 
 async def check_published(
-    cluster: Cluster, network: Item, settings: Settings, had: Iterable[hostports.HostPort]
+    cluster: Cluster, network: Item, settings: Settings, had: Collection[PortRange]
 ) -> list[str]:
     """Check that the host ports in ``settings`` are free, and return warnings. Raises Conflict.
 
-    The ports in ``had`` are already published, and are skipped.
+    The ports in ``had`` are published now, and are either kept or given up.
     """
-    wanted = {(each.port, each.protocol) for each in spec.port_maps(settings.published)}
-    added = wanted.difference(had)
+    wanted = (each for each in portranges.readable(settings.published) if each not in had)
+    added = [each for each in wanted if not any(old.covers(each) for old in had)]
     if not added:
         return []
     for other in cluster.part(ServiceTable).values():
-        for port, protocol in added.intersection(hostports.published_ports(other) if other.published else ()):
-            name = f"{cluster.networks[other.network].name}/{other.name}"
-            raise Conflict(
-                f"publish: port {port}/{protocol} is published by service {name}; nothing was changed",
-                "choose another host port",
-            )
+        for theirs, own in itertools.product(portranges.readable(other.published), added):
+            if (shared := own.shared(theirs)) and theirs not in had:
+                name = f"{cluster.networks[other.network].name}/{other.name}"
+                how = "" if own.is_plain and theirs.is_plain else f" ({theirs})"
+                raise Conflict(
+                    f"publish: port {shared[0]}/{own.protocol} is published by service {name}{how}; "
+                    "nothing was changed",
+                    "choose another host port, or publish each service on an address of its own",
+                )
     await encryption.check(cluster, networks.facts(network))
     hosts = {cluster.me} if networks.is_local(network) else cluster.members.keys() - cluster.gone()
-    question = hostports.Question(sorted(added), hostports.families_of(networks.facts(network)))
-    return await hostports.check(cluster, hosts, question)
+    return await hostports.check(cluster, hosts, added, spec.families_of(networks.facts(network)))
 
 
 async def _write_new(

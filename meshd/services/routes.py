@@ -47,6 +47,7 @@ class ServiceShape(msgspec.Struct, frozen=True):
     selector: list[str]
     check: str
     affinity: bool
+    spread: bool
     https: list[str]
     label: str
     follows_label: bool
@@ -90,6 +91,7 @@ def show(cluster: Cluster, id_: ServiceId, warnings: Sequence[str] = ()) -> Serv
         selector=[*service.selector],
         check=service.check,
         affinity=service.affinity,
+        spread=service.spread,
         https=[*service.https],
         label=service.label,
         follows_label=labelspec.follows_label(service),

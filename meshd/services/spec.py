@@ -1,31 +1,33 @@
 """Parses and validates the settings of a service. No I/O."""
 
 import functools
+import itertools
 import re
 from collections.abc import Iterable
-from contextlib import suppress
 from typing import Annotated, NamedTuple
 
 import msgspec
 
+from meshd.config import PUBLISHED_PORTS_MAX
 from meshd.errors import BadRequest
 from meshd.model import Network, Service
+from meshd.plan import portranges
 from meshd.plan.firewall import isolates_ports
+from meshd.plan.portranges import PortRange
 from meshd.services import checkspec
 from meshd.state import labels
 from meshd.state.networks import vips
 from meshd.state.networks.lan import LAN_DRIVERS
 
 SERVICES_MAX = 16_384  # limit on the services that one host knows, across all networks
-PORTS_MAX = 32  # limit on a service's ports, and separately on its published ports
+PORTS_MAX = 32  # limit on a service's ports and port ranges, and separately on its published ones
 HOST_NAMES_MAX = 32  # limit on the HTTPS host names of a service
-PORT_HIGHEST = 65_535
-PROTOCOLS = {"tcp": 6, "udp": 17}
+PORT_HIGHEST = portranges.PORT_HIGHEST
+PROTOCOLS = portranges.PROTOCOLS
 
 _NAME = re.compile(r"[a-z0-9]([a-z0-9_-]{0,61}[a-z0-9])?")
 _DNS_LABEL = r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?"
 _HOST_NAME = re.compile(rf"(?=.{{1,253}}\Z){_DNS_LABEL}(\.{_DNS_LABEL})*")
-_PORT = re.compile(r"([0-9]{1,5})(?::([0-9]{1,5}))?(?:/([A-Za-z]+))?")
 
 Text = Annotated[str, msgspec.Meta(max_length=255)]
 
@@ -35,14 +37,15 @@ class ServiceRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     network: Annotated[str, msgspec.Meta(min_length=1, max_length=255)]
     name: Text
-    ports: tuple[Text, ...]  # PORT[:BACKEND_PORT][/udp]
+    ports: tuple[Text, ...]  # PORT[:BACKEND_PORT][/udp], where each port may be a range FIRST-LAST
     # The KEY=VALUE labels that backends must have. If there are none, the backends are the endpoints that
     # have the service's name as their name or alias.
     selector: tuple[Text, ...] = ()
-    published: tuple[Text, ...] = ()  # HOST_PORT[:PORT][/udp]
+    published: tuple[Text, ...] = ()  # [ADDRESS:]HOST_PORT[:PORT][/udp]; ADDRESS may be a subnet
     check: Text = ""  # "tcp[:PORT]", "http[:PORT]:/PATH", or "" for none
     affinity: bool = False
     https: tuple[Text, ...] = ()  # the host names under which Traefik serves the first TCP port
+    spread: bool = False  # published ports use all backends, instead of preferring the called host's own
 
 
 class ServiceUpdate(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -54,6 +57,7 @@ class ServiceUpdate(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     check: Text | None = None
     affinity: bool | None = None
     https: tuple[Text, ...] | None = None
+    spread: bool | None = None
 
 
 class Settings(NamedTuple):
@@ -65,10 +69,11 @@ class Settings(NamedTuple):
     check: str
     affinity: bool
     https: tuple[str, ...] = ()
+    spread: bool = False
 
 
 class PortMap(NamedTuple):
-    """A port mapping: service port -> backend port or, for a published port, host port -> service port."""
+    """One port of a service, and the backends' port that it leads to."""
 
     port: int
     target: int
@@ -90,16 +95,15 @@ def parse_name(text: str) -> str:
 
 def parse_settings(wanted: ServiceRequest | Settings) -> Settings:
     """Validate settings and normalise their spelling. Raises BadRequest."""
-    ports = _parse_ports("port", wanted.ports, "PORT[:BACKEND_PORT][/udp], such as 80:8000 or 53/udp")
-    published = _parse_ports("publish", wanted.published, "HOST_PORT[:PORT][/udp], such as 8080:80")
+    ports, published = _parse_ports("port", wanted.ports), _parse_ports("publish", wanted.published)
     if not ports:
         raise BadRequest("port: a service needs at least one port", "add one, such as --port 80:8000")
-    served = {(each.port, each.protocol) for each in ports}
     for each in published:
-        if (each.target, each.protocol) not in served:
+        served = {port for part in portranges.to_backends(each, ports) for port in part.ports}
+        if lacking := next((each.target_of(port) for port in each.ports if port not in served), None):
             raise BadRequest(
-                f"publish: {each} leads to port {each.target}/{each.protocol}, which the service lacks",
-                "its ports are " + ", ".join(f"{one.port}/{one.protocol}" for one in ports),
+                f"publish: {each} leads to port {lacking}/{each.protocol}, which the service lacks",
+                "its ports are " + ", ".join(one.called() for one in ports),
             )
     check = checkspec.parse(wanted.check) if wanted.check else None
     if check is not None and not check.port and all(each.protocol != "tcp" for each in ports):
@@ -113,7 +117,9 @@ def parse_settings(wanted: ServiceRequest | Settings) -> Settings:
         raise BadRequest(
             "https: the service has no TCP port", "add the port on which its backends serve HTTP"
         )
-    return Settings(_texts(ports), selector, _texts(published), str(check or ""), wanted.affinity, https)
+    return Settings(
+        _texts(ports), selector, _texts(published), str(check or ""), wanted.affinity, https, wanted.spread
+    )
 
 
 def is_host_name(text: str) -> bool:
@@ -123,9 +129,17 @@ def is_host_name(text: str) -> bool:
 
 def settings_of(service: Service) -> Settings:
     """Return a service's current settings."""
-    return Settings(
-        service.ports, service.selector, service.published, service.check, service.affinity, service.https
-    )
+    return Settings(*(getattr(service, name) for name in Settings._fields))
+
+
+def capabilities_for(settings: Settings) -> dict[str, str]:
+    """Map each option that not every version of meshd knows to the capability that hosts need for it."""
+    found = {"--spread": "port-options"} if settings.spread else {}
+    for option, texts in (("--port", settings.ports), ("--publish", settings.published)):
+        found |= {
+            f"{option} {each}": "port-options" for each in portranges.readable(texts) if not each.is_plain
+        }
+    return found
 
 
 def check_network(network: Network, settings: Settings) -> None:
@@ -142,18 +156,30 @@ def check_network(network: Network, settings: Settings) -> None:
             "leave out --publish, or create the service on another network",
         )
     else:
+        _check_families(network, settings)
         return
     raise BadRequest(f"network {network.name} cannot have services: {why}", "choose another network")
 
 
+def families_of(network: Network) -> list[int]:
+    """Return the IP versions in which a network's services are published."""
+    return sorted({6 if ":" in subnet.cidr else 4 for subnet in network.subnets})
+
+
+def _check_families(network: Network, settings: Settings) -> None:
+    for each in portranges.readable(settings.published):
+        if each.where is not None and each.where.version not in families_of(network):
+            raise BadRequest(
+                f"publish: {each} needs IPv{each.where.version}, which network {network.name} lacks",
+                "publish on an address of the other family, or create the service on a network that has both",
+            )
+
+
 @functools.lru_cache(1024)
 def port_maps(texts: tuple[str, ...]) -> tuple[PortMap, ...]:
-    """Parse the port mappings in a service's record, skipping any that only a newer meshd can read."""
-    found = []
-    for text in texts:
-        with suppress(BadRequest):
-            found.append(_parse_port("port", text, ""))
-    return tuple(found)
+    """List a service's own ports one by one, given the ports and ranges in its record."""
+    ranges = (each for each in portranges.readable(texts) if each.where is None)
+    return tuple(PortMap(port, each.target_of(port), each.protocol) for each in ranges for port in each.ports)
 
 
 def check_port(service: Service) -> int | None:
@@ -161,7 +187,7 @@ def check_port(service: Service) -> int | None:
     return next((each.target for each in port_maps(service.ports) if each.protocol == "tcp"), None)
 
 
-def _texts(ports: Iterable[PortMap]) -> tuple[str, ...]:
+def _texts(ports: Iterable[PortRange]) -> tuple[str, ...]:
     return tuple(map(str, ports))
 
 
@@ -177,25 +203,14 @@ def _parse_host_names(texts: tuple[str, ...]) -> tuple[str, ...]:
     return tuple(sorted({text.lower() for text in texts}))
 
 
-def _parse_ports(option: str, texts: tuple[str, ...], form: str) -> list[PortMap]:
+def _parse_ports(option: str, texts: tuple[str, ...]) -> list[PortRange]:
     if len(texts) > PORTS_MAX:
-        raise BadRequest(f"{option}: {len(texts)} ports were given; the limit is {PORTS_MAX}")
-    found: dict[tuple[int, str], PortMap] = {}
-    for text in texts:
-        one = _parse_port(option, text, form)
-        other = found.setdefault((one.port, one.protocol), one)
-        if other != one:
-            raise BadRequest(f"{option}: port {one.port}/{one.protocol} is given twice: {other} and {one}")
-    return list(found.values())
-
-
-def _parse_port(option: str, text: str, form: str) -> PortMap:
-    match = _PORT.fullmatch(text)
-    if match is None:
-        raise BadRequest(f"{option}: {text[:80]!r} is not a valid port", f"write it as {form}")
-    port, target, protocol = int(match[1]), int(match[2] or match[1]), (match[3] or "tcp").lower()
-    if protocol not in PROTOCOLS:
-        raise BadRequest(f"{option}: {text[:80]!r}: the protocol must be tcp or udp")
-    if not (0 < port <= PORT_HIGHEST and 0 < target <= PORT_HIGHEST):
-        raise BadRequest(f"{option}: {text!r}: a port is a number from 1 to {PORT_HIGHEST}")
-    return PortMap(port, target, protocol)
+        hint = "a range such as 10000-10099 counts as one"
+        raise BadRequest(f"{option}: {len(texts)} ports were given; the limit is {PORTS_MAX}", hint)
+    found = [*dict.fromkeys(portranges.parse(option, text) for text in texts)]
+    for other, one in itertools.combinations(found, 2):
+        if shared := one.shared(other):
+            raise BadRequest(f"{option}: port {shared[0]}/{one.protocol} is given twice: {other} and {one}")
+    if (total := sum(each.size for each in found)) > PUBLISHED_PORTS_MAX:
+        raise BadRequest(f"{option}: the ranges have {total} ports; the limit is {PUBLISHED_PORTS_MAX}")
+    return found

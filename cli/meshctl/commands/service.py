@@ -29,10 +29,12 @@ SERVICES = Listing(
     Column("SELECTOR", "selector", wide=True),
     Column("CHECK", "check", wide=True),
     Column("AFFINITY", "affinity", wide=True),
+    Column("SPREAD", "spread", wide=True),
     Column("HTTPS", "https", wide=True),
 )
-SETTINGS = ("ports", "selector", "published", "check", "affinity", "https")
+SETTINGS = ("ports", "selector", "published", "check", "affinity", "https", "spread")
 AFFINITY = "Send all connections from one client address to the same backend."
+SPREAD = "Balance published ports over all backends, instead of preferring those on the host that is called."
 
 
 settings = together(  # shared by create and update
@@ -47,14 +49,15 @@ settings = together(  # shared by create and update
         "--port",
         "ports",
         metavar="PORT[:BACKEND_PORT][/udp]",
-        text="A port of the service, and the backends' port if that differs.",
+        text="A port of the service, and the backends' port if that differs. Both can be ranges: 90-99.",
     ),
     repeatable(
         "-p",
         "--publish",
         "published",
-        metavar="HOST_PORT:PORT[/udp]",
-        text="Open HOST_PORT on every host, and forward it to the service's PORT.",
+        metavar="[ADDRESS:]HOST_PORT:PORT[/udp]",
+        text="Open HOST_PORT on every host, and forward it to the service's PORT. With an ADDRESS or a "
+        "subnet, open it only there. Both ports can be ranges.",
     ),
     click.option(
         "--check",
@@ -86,6 +89,7 @@ def service() -> None:
 @click.argument("name", type=WORD)
 @settings
 @click.option("--affinity", is_flag=True, help=AFFINITY)
+@click.option("--spread", is_flag=True, help=SPREAD)
 @click.pass_obj
 def create(invocation: Invocation, /, **wanted: Any) -> None:
     """Create the service NAME on NETWORK.
@@ -95,8 +99,9 @@ def create(invocation: Invocation, /, **wanted: Any) -> None:
     """
     if not wanted["ports"]:
         raise click.UsageError("a service needs at least one --port, such as --port 80:8000")
-    if not wanted["https"]:
-        del wanted["https"]  # a daemon that has not been restarted since an upgrade would refuse the key
+    for key in ("https", "spread"):
+        if not wanted[key]:
+            del wanted[key]  # a daemon that has not been restarted since an upgrade would refuse the key
     response = invocation.client.post("services", body={**wanted, "check": wanted["check"] or ""})
     _show(invocation, created(response, f"service {response[1]['name']} already exists with these settings"))
 
@@ -121,6 +126,7 @@ def inspect(ctx: click.Context, names: tuple[str, ...]) -> None:
 @click.argument("name", type=WORD)
 @settings
 @click.option("--affinity/--no-affinity", default=None, help=AFFINITY)
+@click.option("--spread/--no-spread", default=None, help=SPREAD)
 @click.option("--no-select", is_flag=True, help="Select backends by the service's name again.")
 @click.option("--no-publish", is_flag=True, help="Close all published ports.")
 @click.option("--no-check", is_flag=True, help="Remove the health check.")
@@ -144,7 +150,7 @@ def update(invocation: Invocation, /, name: str, **given: Any) -> None:
             changes[key] = empty
     if not changes:
         raise click.UsageError(
-            "nothing to change: give --select, --port, --publish, --check, --https or --affinity"
+            "nothing to change: give --select, --port, --publish, --check, --https, --affinity or --spread"
         )
     _show(invocation, invocation.client.patch("services", name, body=changes))
 

@@ -136,7 +136,7 @@ def _services(services: Table) -> dict[str, spec.Settings]:
     found = {}
     for key in services.values:
         table = services.table(key)
-        table.only("select", "ports", "publish", "check", "affinity", "https", required=("ports",))
+        table.only("select", "ports", "publish", "check", "affinity", "spread", "https", required=("ports",))
         given = spec.Settings(
             ports=table.texts("ports"),
             selector=tuple(part.strip() for text in table.texts("select") for part in text.split(",")),
@@ -144,6 +144,7 @@ def _services(services: Table) -> dict[str, spec.Settings]:
             check=table.text("check"),
             affinity=table.flag("affinity"),
             https=table.texts("https"),
+            spread=table.flag("spread"),
         )
         with table.source.at(*table.place):
             name, settings = spec.parse_name(key), spec.parse_settings(given)

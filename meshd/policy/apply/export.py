@@ -59,7 +59,8 @@ def _section(present: Present) -> Iterator[str]:
         yield from ("", f"[{header}.service.{key(name)}]")
         yield from _assignments({
             "select": ",".join(service.selector), "ports": service.ports, "publish": service.published,
-            "check": service.check, "affinity": service.affinity, "https": service.https,
+            "check": service.check, "affinity": service.affinity, "spread": service.spread,
+            "https": service.https,
         })  # fmt: skip
 
 

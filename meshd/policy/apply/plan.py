@@ -9,7 +9,9 @@ import msgspec
 from meshd.errors import BadRequest, Conflict
 from meshd.model import Endpoint, Isolation, Network, NetworkId, Rule, Subnet, text_first, text_ip
 from meshd.networks.update import NetworkUpdate
-from meshd.plan import recovered
+from meshd.plan import portranges, recovered
+from meshd.plan.portranges import PortRange
+from meshd.plan.publish import PortIndex
 from meshd.policy import records, requests, spelling
 from meshd.policy.apply.document import Document, Section
 from meshd.policy.apply.order import State, missing, to_write
@@ -221,21 +223,20 @@ def _updates(network: Network, request: NetworkRequest, *, prune: bool) -> list[
 
 def check_published(document: Document, targets: Iterable[Target]) -> None:
     """Raise BadRequest if two services would publish the same port. ``targets`` must cover all networks."""
-    owners: dict[tuple[int, str], tuple[str, str]] = {}
+    owners: PortIndex[tuple[tuple[str, str], PortRange]] = PortIndex()
     for target in targets:
         for name, settings in target.services.items():
-            for port in spec.port_maps(settings.published):
+            for ports in portranges.readable(settings.published):
                 own = target.present.network.name, name
-                other = owners.setdefault((port.port, port.protocol), own)
                 section = document.networks.get(own[0])
-                network, service = own if section is not None and name in section.services else other
-                if other != own and network in document.networks:
-                    with document.source.at("network", network, "service", service, "publish"):
-                        both = f"both {'/'.join(other)} and {'/'.join(own)}"
-                        raise BadRequest(
-                            f"{both} would publish {port.port}/{port.protocol}",
-                            "choose another host port",
-                        )
+                for (other, theirs), _ in owners.clashing(ports.on_all_addresses()):
+                    network, service = own if section is not None and name in section.services else other
+                    if (shared := ports.shared(theirs)) and network in document.networks:
+                        with document.source.at("network", network, "service", service, "publish"):
+                            both = f"both {'/'.join(other)} and {'/'.join(own)}"
+                            what = f"{both} would publish {shared[0]}/{ports.protocol}"
+                            raise BadRequest(what, "choose another host port or address")
+                owners.add((own, ports), ports.on_all_addresses())
 
 
 def check_unused(present: Present, users: Sequence[str]) -> None:

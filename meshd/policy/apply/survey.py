@@ -10,6 +10,7 @@ from meshd.dns.records import StaticNames
 from meshd.errors import Conflict
 from meshd.model import Item, Network, NetworkId, Version
 from meshd.networks import adopted, networks, removal, update
+from meshd.plan import portranges
 from meshd.policy import enforceable, newrules, scenes
 from meshd.policy.apply import checks, plan
 from meshd.policy.apply.document import Document, Section
@@ -21,7 +22,6 @@ from meshd.runtime.tables import Tables
 from meshd.services import labelspec, manage, spec
 from meshd.services.declarations import Declarations
 from meshd.services.table import ServiceTable
-from meshd.state import capabilities
 from meshd.state.internet import host_addresses
 from meshd.state.networks.added_subnets import plan_opening
 from meshd.state.networks.claims import Claims
@@ -167,16 +167,13 @@ async def _check_hosts(cluster: Cluster, document: Document, targets: dict[str, 
             newrules.check(cluster, network, (target.policy.rules[each] for each in added))
         for service, settings in section.services.items():
             with document.source.at(*section.place, "service", service):
-                if service not in target.present.services and network.driver != "bridge":
-                    action = f"create service {service}"
-                    capabilities.require(manage.CAPABILITY, cluster.members.values(), cluster.gone(), action)
+                before = target.present.services.get(service)
+                manage.check_supported(cluster, _item(id_, network), service, settings, before)
                 await manage.check_published(cluster, _item(id_, network), settings, published)
 
 
-def _published(services: Mapping[str, spec.Settings]) -> Iterator[tuple[int, str]]:
-    return (
-        (port.port, port.protocol) for each in services.values() for port in spec.port_maps(each.published)
-    )
+def _published(services: Mapping[str, spec.Settings]) -> Iterator[portranges.PortRange]:
+    return (ports for each in services.values() for ports in portranges.readable(each.published))
 
 
 def _item(id_: NetworkId, network: Network) -> Item:

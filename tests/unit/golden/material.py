@@ -162,6 +162,9 @@ ITEMS: dict[str, Item] = {
     "service-declared": Item(
         Kind.SERVICE, b"\x3a" * 16, Version(7, 0, A), Service(NET, "cart", 7, (V4,), A, ports=("80:80/tcp",), label="cart 80:80/tcp", owner="shop/web")
     ),
+    "service-spread": Item(
+        Kind.SERVICE, b"\x7c" * 16, Version(7, 0, A), Service(NET, "rtp", 9, (V4,), A, ports=("90-99:90-99/udp",), published=("192.0.2.0/24:90-99:90-99/udp",), spread=True)
+    ),
     "service-manual": Item(Kind.SERVICE, b"\x3b" * 16, Version(7, 0, A), Service(NET, "till", 8, (V4,), A, ports=("80:80/tcp",), manual=True)),
     "endpoint-check-details": Item(
         Kind.ENDPOINT, b"\x6c" * 16, Version(1, 1, A), Endpoint(NET, A, "busy", 9, (V4,), MAC, "eth", check_details=("web slow failing",), link="down"), origin=A, seq=24

@@ -80,7 +80,7 @@ async def test_creating_it_again_changes_nothing_and_other_settings_conflict(wor
         ({"ports": ()}, "at least one port"),
         ({"ports": ("0",)}, "from 1 to 65535"),
         ({"ports": ("80:65536",)}, "from 1 to 65535"),
-        ({"ports": ("80-90",)}, "not a valid port"),
+        ({"ports": ("80..90",)}, "not a valid port"),
         ({"ports": ("80\n",)}, "not a valid port"),
         ({"ports": ("80/sctp",)}, "tcp or udp"),
         ({"ports": ("80:1", "80:2")}, "given twice"),
