@@ -52,7 +52,8 @@ async def replicas(cluster: Cluster, source: End, target: str, port: int) -> lis
     mapped = {
         each.port: each.target for each in spec.port_maps(found.service.ports) if each.protocol == "tcp"
     }
-    active = [each.id for each in cluster.part(ServiceTable).backends(found.id) if each.active]
+    version = ip_address(found.target.ip).version
+    active = [each.id for each in cluster.part(ServiceTable).backends(found.id) if each.address(version)]
     return trace.replicas(cluster, source, active, mapped[port]) if port in mapped else []
 
 
@@ -90,12 +91,16 @@ async def diagnose(cluster: Cluster, request: TraceRequest) -> Verdict:
         *_backend_steps(cluster, backends, failures),
     ]
     tcp = {each.port: each.target for each in spec.port_maps(service.ports) if each.protocol == "tcp"}
-    port, active = request.port or next(iter(tcp), 0), [each for each in backends if each.active]
+    port, version = request.port or next(iter(tcp), 0), ip_address(found.target.ip).version
+    active = [each for each in backends if each.address(version)]
     inspect = shell.meshctl("service", "inspect", f"{network}/{service.name}")
     if port and port not in tcp:
         return _wrong(steps, "port", f"service {service.name} has no TCP port {port}", inspect)
     probes = msgspec.structs.replace(request, port=port)
     original = trace.command_for(probes, source) if port else ""
+    if not active and any(each.active for each in backends):
+        what = f"no backend of service {service.name} passes the health check over IPv{version}"
+        return _wrong(steps, "backends", what, f"make the backends listen on IPv{version} too")
     if not active:
         fault = _none_ready(cluster, found, backends, failures, probes, tcp.get(port, 0))
         return Verdict(False, fault.detail, fault.remedy, [*steps, fault])
@@ -104,7 +109,7 @@ async def diagnose(cluster: Cluster, request: TraceRequest) -> Verdict:
         steps.append(Step("reply", "ok", f"a backend answers {source.name}", source.host_name))
         return Verdict(True, f"{source.name} reaches {there}", "", steps)
     if request.inside.get(source.id, Survey()).routes:  # a list of sockets alone has no routes
-        to = [(text_ip(ip), tcp.get(port, 0)) for each in active for ip in each.endpoint.ips]
+        to = [(text_ip(ip), tcp.get(port, 0)) for each in active for ip in each.ips]
         for fault in await trace.translated_faults(cluster, probes, source, found.target, to):
             return Verdict(False, fault.detail, fault.remedy, [*steps, fault])
     what = f"{there} does not answer {source.name}"
@@ -229,7 +234,8 @@ def _backend_steps(cluster: Cluster, backends: list[Backend], failures: dict[End
         detail = f"{endpoint.name} ({', '.join(map(text_ip, endpoint.ips[:1]))}) is {backend.state}"
         detail += f": {backend.reason}" if backend.reason else ""
         detail += f" ({failures[backend.id]})" if failures.get(backend.id) else ""
-        detail += "; it is used because no backend is ready" if backend.active and backend.reason else ""
+        if backend.active and backend.state != "ready":
+            detail += "; it is used because no backend is ready"
         steps.append(
             Step("backend", "ok" if backend.active else "out", detail, cluster.host_name(endpoint.host))
         )

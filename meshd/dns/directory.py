@@ -11,12 +11,14 @@ from meshd.dns.resolvconf import HostResolvers
 from meshd.dns.watch import Watch
 from meshd.dns.zone import Client, ServiceNames, Zone, contains
 from meshd.model import Address, Attachment, Endpoint, EndpointId, NetworkId, text_ip
+from meshd.monitor.prober import Prober
 from meshd.plan.firewall import isolates_ports
 from meshd.plan.names import NAME_SERVERS
 from meshd.runtime.cluster import Cluster
 from meshd.state import compose, pods
 from meshd.state.names import Names
 from meshd.state.networks.lan import LAN_DRIVERS
+from meshd.state.readiness import Reach
 from meshd.swim.members import State
 
 HOST_SOURCES = ("127.0.0.1", "::1", *NAME_SERVERS)  # source addresses of this host's queries
@@ -131,10 +133,8 @@ class Directory:
         if self._zone is None:
             cluster = self._cluster
             failed = {member.id for member in cluster.members.values() if member.state == State.FAILED}
-            static = cluster.part(StaticNames)
-            self._zone = Zone(
-                self._names, cluster.endpoints, cluster.networks, static, failed, self._services
-            )
+            static, reach = cluster.part(StaticNames), Reach(failed, cluster.part(Prober).broken())
+            self._zone = Zone(self._names, cluster.endpoints, cluster.networks, static, reach, self._services)
         return self._zone
 
     def client(self, source: str) -> Client | None:

@@ -15,7 +15,7 @@ from typing import NamedTuple, Protocol
 
 from meshd.dns import message
 from meshd.dns.message import NOERROR, NXDOMAIN, Answer
-from meshd.model import Endpoint, EndpointId, HostId, Network, NetworkId
+from meshd.model import Endpoint, EndpointId, Network, NetworkId
 from meshd.state import pods, readiness
 from meshd.state.compose import origin
 from meshd.state.names import Names, parents_of
@@ -55,8 +55,8 @@ class ServiceNames(Protocol):
     def addresses(self, network: NetworkId, name: str) -> Sequence[bytes]:
         """Return a service's virtual IP addresses, or nothing if the network has no such service."""
 
-    def backends(self, network: NetworkId, name: str, *, active: bool) -> Sequence[Endpoint]:
-        """Return an existing service's backends: all, or if ``active`` those that get new connections."""
+    def backends(self, network: NetworkId, name: str) -> Sequence[readiness.Backend]:
+        """Return an existing service's backends."""
 
     def ports(self, network: NetworkId, name: str) -> Sequence[tuple[int, int, str]]:
         """Return each port of an existing service, with the backends' port and the protocol."""
@@ -76,8 +76,7 @@ class Zone:
     endpoints: Mapping[EndpointId, Endpoint]
     networks: Mapping[NetworkId, Network]
     records: Mapping[str, Collection[bytes]]  # the addresses of each name added with `meshctl dns add`
-    # Failed hosts; their endpoints appear in answers only if no other endpoint has the name.
-    failed: Collection[HostId]
+    reach: readiness.Reach
     services: ServiceNames | None = None
 
     def answer(self, name: str, kind: int, client: Client) -> Answer | None:
@@ -144,9 +143,8 @@ class Zone:
             if usable or not own:
                 return [ip for network in usable or having for ip in services.addresses(network, name)]
         if holders := own or self._named(name, networks, client.namespace):
-            living = [endpoint for endpoint in holders if endpoint.host not in self.failed]
-            ready = [endpoint for endpoint in living if readiness.overall(endpoint) is readiness.READY]
-            return dict.fromkeys(ip for endpoint in ready or living or holders for ip in endpoint.ips) or None
+            best = readiness.replicas(holders, self.networks, self.reach)
+            return dict.fromkeys(ip for endpoint in best for ip in endpoint.ips) or None
         return self._backend_addresses(name, networks)
 
     def in_project(self, name: str, networks: Collection[NetworkId], project: str) -> list[Endpoint]:
@@ -161,8 +159,12 @@ class Zone:
         if services is None or not (every or _BACKEND_LABEL.fullmatch(label)):
             return None
         having = [network for network in networks if services.addresses(network, short)]
-        backends = [each for network in having for each in services.backends(network, short, active=every)]
-        ips = [ip for each in backends if every or _backend_label(each) == label for ip in each.ips]
+        backends = [each for network in having for each in services.backends(network, short)]
+        if every:
+            ips = [ip for each in backends for ip in each.ips]
+        else:
+            named = (each for each in backends if _backend_label(each.endpoint) == label)
+            ips = [ip for each in named for ip in each.ips or each.endpoint.ips]
         return ips if ips or (every and having) else None
 
     def _locations(self, name: str, client: Client) -> list[bytes] | None:
@@ -184,7 +186,7 @@ class Zone:
             exists |= bool(ports)
             if asked["protocol"] and not asked["port"]:
                 continue
-            for backend in services.backends(network, short, active=True):
+            for backend in (each.endpoint for each in services.backends(network, short) if each.active):
                 with suppress(ValueError):  # skip names that are invalid in DNS
                     target = message.pack_name(f"{_backend_label(backend)}.{short}{suffix}{_SUFFIX}")
                     records += [_SRV.pack(0, 1, port) + target for port in sorted(ports)]

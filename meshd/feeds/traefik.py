@@ -82,5 +82,5 @@ class HostNames:
 
     def _servers(self, id_: ServiceId) -> list[dict[str, str]]:
         port = spec.check_port(self._table[id_]) or 0
-        active = (backend.endpoint for backend in self._table.backends(id_) if backend.active)
-        return [{"url": f"http://{Address(text_ip(ip), port)}"} for each in active for ip in each.ips[:1]]
+        backends = self._table.backends(id_)
+        return [{"url": f"http://{Address(text_ip(ip), port)}"} for each in backends for ip in each.ips[:1]]

@@ -37,7 +37,7 @@ from meshd.kernel.rows.prefetch import Prefetch
 from meshd.kernel.wireguard.tunnel import Wireguard
 from meshd.plan import names
 from meshd.plan.changes.ops import Op
-from meshd.plan.changes.stale_flows import ConntrackEntry, FlowChanges
+from meshd.plan.changes.stale_flows import ConntrackEntry, FlowChanges, TcpConnection
 from meshd.plan.elements import Elements
 from meshd.plan.host.forwarding import Forwarding
 from meshd.plan.host.ownaddress import AddressCriteria
@@ -175,6 +175,10 @@ class Namespace:
         """Return whether a bridge and its port are ready to forward frames. Raises KernelError."""
         return self._links.passes(port, bridge)
 
+    def lost_carrier(self, ports: Sequence[str]) -> dict[str, bool]:
+        """Return whether each of these devices has lost its carrier, if it exists. Raises KernelError."""
+        return self._links.lost_carrier(ports)
+
     def foreign_vxlans(self, cluster_mark: str) -> list[ForeignVxlan]:
         """List VXLAN devices that are not this cluster's. Raises KernelError."""
         return vxlans.foreign(self._netlink, cluster_mark)
@@ -208,6 +212,14 @@ class Namespace:
         """
         local = self.local_addresses()
         self._conntrack.forget_udp(ports, lambda flow: is_stale(flow, local))
+
+    def redirected_tcp(self, ips: Set[bytes]) -> list[TcpConnection]:
+        """Return the TCP connections that DNAT has directed to these addresses. Raises KernelError."""
+        return self._conntrack.redirected_tcp(ips)
+
+    def forget_tcp(self, connections: Iterable[TcpConnection]) -> None:
+        """Delete the conntrack entries of these connections. Raises KernelError."""
+        self._conntrack.forget_tcp(connections)
 
     def published_elsewhere(self) -> list[ForeignPort]:
         """Return the ports that other clusters' daemons publish on this host. Raises KernelError."""

@@ -43,9 +43,14 @@ def source_mac(nonce: bytes) -> bytes:
 
 
 def send(source: str, target: Address, vni: int, nonce: bytes) -> None:
-    """Send one probe. Raises OSError if this host's routes or firewall refuse it.
+    """Send one probe. Raises OSError if this host's routes or firewall refuse it."""
+    send_frame(source, target, vni, DESTINATION + source_mac(nonce) + ETHER_TYPE)
 
-    Each probe has a new socket, so that no earlier probe's conntrack entry lets it past a new firewall rule.
+
+def send_frame(source: str, target: Address, vni: int, frame: bytes) -> None:
+    """Send an Ethernet frame in a VXLAN packet. Raises OSError if this host's routes or firewall refuse it.
+
+    Each frame has a new socket, so that no earlier frame's conntrack entry lets it past a new firewall rule.
     """
     header = bytes((VNI_VALID, 0, 0, 0)) + (vni << 8).to_bytes(4, "big")
     major, minor = (int(part, 16) for part in names.PATH_PROBE.split(":"))
@@ -53,4 +58,4 @@ def send(source: str, target: Address, vni: int, nonce: bytes) -> None:
         sock.setblocking(False)
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_PRIORITY, major << 16 | minor)
         sock.bind((source, 0))
-        sock.sendto(header + DESTINATION + source_mac(nonce) + ETHER_TYPE, tuple(target))
+        sock.sendto(header + frame, tuple(target))

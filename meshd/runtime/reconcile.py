@@ -362,6 +362,10 @@ class Reconciler:
         gone = [id_ for id_, since in self._vanished.items() if now - since >= VANISHED_GRACE_S]
         return [id_ for id_ in gone if id_ not in self._orphans]
 
+    def missing(self) -> Set[EndpointId]:
+        """Return the local endpoints whose device was missing at the last comparison with the kernel."""
+        return self._vanished.keys()
+
     def orphans(self) -> dict[EndpointId, str]:
         """Return local endpoints whose device was deleted with its parent interface, each with a reason."""
         return self._orphans
@@ -398,6 +402,13 @@ class Reconciler:
         """For each kernel event, repair the changed FDB or neighbour entry or schedule a full comparison."""
         async for event in self._events:
             now = trio.current_time()
+            if isinstance(event, Overrun):
+                self._report(reports.PortsChanged(None))
+            elif event.what == "carrier":
+                self._report(reports.PortsChanged({event.name}))
+                continue
+            elif event.what == "link" and event.name.startswith(names.VETH):
+                self._report(reports.PortsChanged({event.name}))
             if isinstance(event, Overrun) or _changes_host(event):
                 self._tend_at = min(self._tend_at, max(now + EVENT_SETTLE_S, self._tend_rested))
                 self._wake.set()
@@ -605,6 +616,8 @@ class Reconciler:
         self._try_refused_again()
         if repaired and not first:
             self._report(reports.KernelRepaired(repaired))
+        if missing := self.missing() & view.attachments.keys():
+            self._report(reports.PortsChanged({view.attachments[id_].host_if for id_ in missing}))
         if deleted:
             self._report(reports.DevicesCutOff(deleted))
         if mended:

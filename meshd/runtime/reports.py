@@ -38,6 +38,12 @@ class DevicesChanged(NamedTuple):
     """A device or address that is not meshd's has changed."""
 
 
+class PortsChanged(NamedTuple):
+    """The host ends of these veth pairs may have vanished, or lost or gained their carrier."""
+
+    ports: Set[str] | None  # None if any may have
+
+
 class DevicesCutOff(NamedTuple):
     """The reconciler has deleted these containers' devices, because no endpoint record matched them."""
 

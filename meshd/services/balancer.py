@@ -9,12 +9,13 @@ from contextlib import contextmanager
 from meshd.model import Attachment, Endpoint, EndpointId, HostId, Network, NetworkId, Service
 from meshd.plan.elements import Elements
 from meshd.plan.served import Served
-from meshd.services import elements, flows, rules
+from meshd.services import elements, flows, resets, rules
 from meshd.services.hostports import HostPort, published_ports
 from meshd.services.returnpath import ReturnPaths
 from meshd.services.spec import PROTOCOLS, PortMap, port_maps
 from meshd.services.table import Backend, ServiceId, ServiceTable
 from meshd.state.endpoints import EndpointIndex
+from meshd.state.readiness import Flows
 
 
 class Balancer:
@@ -45,6 +46,8 @@ class Balancer:
         After changing this set, call ``refresh_port`` for each affected port.
         """
         self.stale_flows = flows.StaleFlows()
+        self.ending = resets.Ending()
+        self._verdicts: dict[ServiceId, dict[bytes, Flows]] = {}
         self.gone: set[bytes] = set()
         """The addresses of detached remote backends, whose conntrack entries have yet to be deleted."""
         # Each service's present and former backends. If a service's selector no longer matches an endpoint,
@@ -66,6 +69,7 @@ class Balancer:
         if service is None:
             self.rules.put(id_, {})
             self._note_udp(id_, {})
+            self._verdicts.pop(id_, None)
         else:
             self._balance(id_, service, self._table.backends(id_))
         ports = {port for each in (before, service) if each is not None for port in published_ports(each)}
@@ -150,6 +154,8 @@ class Balancer:
             if backend.id not in self._routed.get(id_, ()):
                 self._route(id_, service, backend.id, backend.endpoint)
         self._note_udp(id_, flows.targets(service, port_maps(service.ports), backends, host=False))
+        before, self._verdicts[id_] = self._verdicts.get(id_, {}), resets.verdicts(backends)
+        self.ending.note(service, before, self._verdicts[id_])
 
     def _route(self, id_: ServiceId, service: Service, endpoint_id: EndpointId, endpoint: Endpoint) -> None:
         self._routed.setdefault(id_, {})[endpoint_id] = endpoint

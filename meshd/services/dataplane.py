@@ -1,6 +1,7 @@
 """Programs services into the kernel: set elements, routing rules, published ports and conntrack cleanup."""
 
 import itertools
+import math
 
 import structlog
 import trio
@@ -11,7 +12,7 @@ from meshd.errors import KernelError
 from meshd.plan import names
 from meshd.plan.changes.stale_flows import FlowChanges
 from meshd.runtime.cluster import Cluster
-from meshd.services import flows, hostports
+from meshd.services import flows, hostports, resets
 from meshd.services.balancer import Balancer
 from meshd.services.elements import family
 from meshd.services.hostports import HostPort
@@ -30,6 +31,7 @@ class DataPlane:
         self._cluster = cluster
         self._table = table
         self.balancer = Balancer(cluster.me, table, cluster.served, cluster.networks, cluster.endpoints)
+        self._refused = resets.Refused(self.balancer.rules)
         self._running = False
         self._dirty: dict[ServiceId, None] = {}
         self._changed = trio.Event()
@@ -137,6 +139,7 @@ class DataPlane:
                 self._ports_due = False
                 await self._check_ports()
             await self._sweep()
+            self._refused.expire(self._cluster.now() if self._table else math.inf)
 
     async def _route_internal_networks(self) -> None:
         cluster = self._cluster
@@ -210,11 +213,19 @@ class DataPlane:
     async def _sweep(self) -> None:
         """Wait until nftables no longer chooses former backends, then delete their conntrack entries."""
         balancer, kernel, reconciler = self.balancer, self._cluster.kernel, self._cluster.reconciler
-        if not (balancer.stale_flows or balancer.gone):
+        if not (balancer.stale_flows or balancer.gone or balancer.ending.ips()):
             return
+        ending, balancer.ending = balancer.ending, resets.Ending()
         stale, balancer.stale_flows = balancer.stale_flows, flows.StaleFlows()
         gone, balancer.gone = frozenset(balancer.gone), set()
         await reconciler.settled()
+        ending.detached = gone
+        if ips := ending.ips():
+            found = await reconciler.in_kernel_thread(kernel.redirected_tcp, ips)
+            if ended := [*filter(ending.ends, found)]:
+                self._refused.add(ended, self._cluster.now())
+                await reconciler.settled()
+                await reconciler.in_kernel_thread(kernel.forget_tcp, ended)
         if gone:
             await reconciler.in_kernel_thread(kernel.forget_connections, FlowChanges(given_up=gone))
         if stale:

@@ -2,9 +2,9 @@
 
 from collections.abc import Sequence
 
-from meshd.model import Endpoint, NetworkId
+from meshd.model import NetworkId
 from meshd.services import spec
-from meshd.services.table import ServiceId, ServiceTable, service_id
+from meshd.services.table import Backend, ServiceId, ServiceTable, service_id
 
 
 class DnsNames:
@@ -23,10 +23,9 @@ class DnsNames:
         service = self._table.named(network, name) if name.isascii() else None
         return () if service is None else service.ips
 
-    def backends(self, network: NetworkId, name: str, *, active: bool) -> Sequence[Endpoint]:
-        """Return an existing service's backends: all, or if ``active`` those that get new connections."""
-        backends = self._table.backends(service_id(network, name))
-        return [backend.endpoint for backend in backends if backend.active or not active]
+    def backends(self, network: NetworkId, name: str) -> Sequence[Backend]:
+        """Return an existing service's backends."""
+        return self._table.backends(service_id(network, name))
 
     def ports(self, network: NetworkId, name: str) -> Sequence[tuple[int, int, str]]:
         """Return each port of an existing service, with the backends' port and the protocol."""

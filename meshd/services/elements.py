@@ -39,7 +39,7 @@ def slots(backends: Iterable[Backend], version: int, *, affinity: bool) -> tuple
     choose the same backend, and when a backend is added or removed, only that backend's clients move. With
     ``affinity`` and several backends, the constant AFFINITY is returned in place of the slot count.
     """
-    active = {each.id: ip for each in backends if each.active and (ip := address_in(each.endpoint, version))}
+    active = {each.id: ip for each in backends if (ip := each.address(version))}
     ips = list(active.values())
     if affinity and len(ips) > 1:
         scores = (_SCORES.unpack(hashlib.shake_128(id_).digest(_SCORES.size)) for id_ in active)

@@ -14,6 +14,7 @@ from meshd.plan.names import NAME_SERVERS
 from meshd.services.elements import address_in, family
 from meshd.services.spec import PortMap
 from meshd.services.table import Backend
+from meshd.state.readiness import Flows
 
 LOOPBACK_V4 = 127
 
@@ -50,8 +51,8 @@ def targets(
     found: Targets = {}
     for ip in service.ips if udp else ():
         usable = [(each, own) for each in backends if (own := address_in(each.endpoint, family(ip)))]
-        staying = [own for each, own in usable if each.active or each.state == "draining"]
-        refused = () if any(each.active for each, _ in usable) else (REFUSED[family(ip)],)
+        staying = [own for each, own in usable if each.flows_at(own) is Flows.KEEP]
+        refused = () if any(each.address(family(ip)) for each in backends) else (REFUSED[family(ip)],)
         for port in udp:
             frontend = Frontend(family(ip), None if host else ip, port.port)
             found[frontend] = frozenset((*refused, *((own, port.target) for own in staying)))

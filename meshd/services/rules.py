@@ -93,6 +93,7 @@ ether daddr set ether saddr . IPV saddr map @m_localsV meta pkttype set host acc
 _INET = """\
 	chain m_prerouting {
 		type nat hook prerouting priority dstnat - 10; policy accept;
+		tcp flags & syn == 0 IPV saddr . tcp sport . IPV daddr . tcp dport @m_endedV goto m_ended
 		iifname . IPV daddr @m_reachableV goto m_service
 		jump m_host_port
 	}
@@ -100,6 +101,7 @@ _INET = """\
 	chain m_output {
 		type nat hook output priority -110; policy accept;
 		meta priority HEALTH_CHECK meta mark set CHECK_MARK
+		tcp flags & syn == 0 IPV saddr . tcp sport . IPV daddr . tcp dport @m_endedV goto m_ended
 		IPV daddr @m_from_hostV goto m_service
 		ip6 daddr ::1 accept
 		jump m_host_port
@@ -123,6 +125,11 @@ dnat IPV to IPV daddr . meta l4proto . th dport . meta priority map @m_slotsV
 		meta nfproto ipvV meta priority set meta l4proto . th dport map @m_port_sizesV jump m_draw
 		meta nfproto ipvV meta l4proto { tcp, udp } \
 dnat IPV to meta l4proto . th dport . meta priority map @m_port_slotsV
+		goto m_refuse
+	}
+
+	chain m_ended {
+		meta l4proto tcp iifname @m_internal dnat IPV to NAME_SERVERV:0
 		goto m_refuse
 	}
 
@@ -194,6 +201,8 @@ def services(me: HostId, on_attach: OnAttach | None = None) -> Ruleset:
             "from_host": SetSpec("inet", (ip,)),  # addresses of services that host processes may call
             "sizes": SetSpec("inet", (ip, *port), ("classid",)),
             "slots": SetSpec("inet", (ip, *port, "classid"), backend),
+            # The client's and the called address and port of connections whose backend is gone (resets.py).
+            "ended": SetSpec("inet", (ip, "inet_service", ip, "inet_service")),
             "ports": SetSpec("inet", port),  # published ports
             "port_sizes": SetSpec("inet", port, ("classid",)),
             "port_slots": SetSpec("inet", (*port, "classid"), backend),

@@ -6,7 +6,7 @@ depends only on the services and endpoints that it concerns.
 
 import hashlib
 from collections.abc import Callable, Iterable, Iterator, Mapping, Set
-from typing import Literal, NamedTuple, TypeVar, cast
+from typing import TypeVar
 
 from meshd.model import ID_BYTES, Endpoint, EndpointId, HostId, Network, NetworkId, Service
 from meshd.plan import names
@@ -14,24 +14,16 @@ from meshd.services.labelspec import UNUSABLE
 from meshd.state import compose, labels, readiness
 from meshd.state.endpoints import EndpointIndex
 from meshd.state.names import names_of
+from meshd.state.readiness import Backend as Backend
+from meshd.state.readiness import Reach, Silence
+from meshd.state.readiness import State as State
 
 K = TypeVar("K")
 
 ServiceId = bytes
-State = Literal["ready", "unhealthy", "draining", "failed"]
 
 _Index = dict[NetworkId, dict[str, set[bytes]]]
 """Maps a network, and then a label ("key=value") or a name, to the ids of services or endpoints."""
-
-
-class Backend(NamedTuple):
-    """An endpoint that a service selects."""
-
-    id: EndpointId
-    endpoint: Endpoint
-    state: State
-    reason: str  # why the backend is not ready
-    active: bool  # whether the backend gets new connections
 
 
 def service_id(network: NetworkId, name: str) -> ServiceId:
@@ -83,7 +75,7 @@ class ServiceTable(Mapping[ServiceId, Service]):
         self._backends: dict[ServiceId, dict[EndpointId, Endpoint]] = {}
         self._on_host: dict[HostId, set[EndpointId]] = {}  # the backends on each host
         self._selected_by: dict[EndpointId, set[ServiceId]] = {}
-        self._failed: Set[HostId] = frozenset()
+        self._reach = Reach()
         self.listeners: list[Callable[[ServiceId], None]] = []
         """Called when a service was created, updated or removed, or its backends may have changed."""
 
@@ -120,23 +112,20 @@ class ServiceTable(Mapping[ServiceId, Service]):
         return all(compose.origin(each.labels).project != project for each in self._backends[id_].values())
 
     def backends(self, id_: ServiceId) -> list[Backend]:
-        """Return a service's backends with their states, sorted by id.
+        """Return a service's backends with their states (state/readiness.py), sorted by id."""
+        service, endpoints = self._services[id_], sorted(self._backends[id_].items())
+        network = self._networks.get(service.network)
+        return [] if network is None else readiness.backends(service, network, endpoints, self._reach)
 
-        ``active`` marks the backends that get new connections. Normally these are the ready backends. If none
-        is ready, they are the backends that await their first health check. The last resort is backends on
-        failed hosts, because their containers may still be running.
-        """
-        service = self._services[id_]
-        found: list[tuple[int | None, Backend]] = []
-        for endpoint_id, endpoint in sorted(self._backends[id_].items()):
-            own = readiness.as_backend(endpoint, service.name, checked=bool(service.check))
-            state, reason = cast("State", own.state), own.reason
-            rank = {readiness.READY: 0, readiness.UNCHECKED: 1}.get(own)
-            if endpoint.host in self._failed:
-                state, reason, rank = "failed", "its host has failed", None if rank is None else rank + 2
-            found.append((rank, Backend(endpoint_id, endpoint, state, reason, active=False)))
-        best = min((rank for rank, _ in found if rank is not None), default=-1)
-        return [backend._replace(active=True) if rank == best else backend for rank, backend in found]
+    def doubted(self) -> dict[EndpointId, Endpoint]:
+        """Return the backends that are on a failed host, or behind a broken path."""
+        reach, found = self._reach, {}
+        for host in reach.failed | {host for host, _ in reach.broken}:
+            for id_ in self._on_host.get(host, ()):
+                endpoint = self._endpoints[id_]
+                if host in reach.failed or reach.is_broken(host, self._networks[endpoint.network]):
+                    found[id_] = endpoint
+        return found
 
     def service_changed(self, network: NetworkId, id_: ServiceId, service: Service | None) -> None:
         """Add or update a service, or remove it if ``service`` is None."""
@@ -174,8 +163,24 @@ class ServiceTable(Mapping[ServiceId, Service]):
 
     def set_failed(self, hosts: Set[HostId]) -> None:
         """Set the hosts that are considered failed."""
-        changed, self._failed = self._failed ^ hosts, frozenset(hosts)
-        endpoints = (id_ for host in changed for id_ in self._on_host.get(host, ()))
+        changed, self._reach = self._reach.failed ^ hosts, self._reach._replace(failed=frozenset(hosts))
+        self._notify_hosts(changed)
+
+    def set_broken(self, paths: Set[tuple[HostId, bool]]) -> None:
+        """Set the broken data paths, as (host, whether the path is encrypted)."""
+        changed, self._reach = self._reach.broken ^ paths, self._reach._replace(broken=frozenset(paths))
+        self._notify_hosts({host for host, _ in changed})
+
+    def set_silent(self, silent: Mapping[EndpointId, Silence]) -> None:
+        """Set the doubted backends that do not answer this host's probes."""
+        changed, self._reach = (
+            self._reach.silent.items() ^ silent.items(),
+            self._reach._replace(silent=silent),
+        )
+        self._notify({service for id_, _ in changed for service in self.selecting(id_)})
+
+    def _notify_hosts(self, hosts: Iterable[HostId]) -> None:
+        endpoints = (id_ for host in hosts for id_ in self._on_host.get(host, ()))
         self._notify({service for id_ in endpoints for service in self._selected_by[id_]})
 
     def close(self) -> None:

@@ -69,6 +69,7 @@ class FakeKernel:
         self.being_made = being_made
         self.links = {}
         self.moved = set()  # peers that are in a namespace by now
+        self.down = set()  # links that have lost their carrier
         self.fail_create = None
         self.fail_delete = None
         self.vxlans = []
@@ -93,6 +94,12 @@ class FakeKernel:
 
     def forget_udp_flows(self, ports, is_stale):
         pass
+
+    def redirected_tcp(self, ips):
+        return []
+
+    def lost_carrier(self, ports):
+        return {port: port in self.down for port in ports if port in self.links}
 
     def foreign_vxlans(self, cluster_mark):
         return self.vxlans
@@ -222,6 +229,10 @@ class FakeReconciler:
 
     async def diff(self):
         return self.found
+
+    def missing(self):
+        links = self.cluster.kernel.links
+        return {id_ for id_, each in self.cluster.attachments.items() if each.host_if not in links}
 
     def orphans(self):
         return self.lost

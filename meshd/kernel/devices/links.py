@@ -27,6 +27,8 @@ from meshd.plan.objects import Link
 # ms), but blocks all other device changes meanwhile.
 LINKS_DELETED_TOGETHER = 64
 
+IFLA_CARRIER, IFLA_CARRIER_UP_COUNT = 33, 47
+
 _UNKNOWN_ATTRIBUTE = (errno.EINVAL, errno.EOPNOTSUPP, errno.ERANGE)
 
 
@@ -76,6 +78,19 @@ class Links:
             return False  # the port has no carrier yet, although a new port may already report "forwarding"
         state = frames.number(as_port.get(linkdump.IFLA_BRPORT_STATE))
         return state == linkdump.BR_STATE_FORWARDING and bridge in found and found[bridge].running
+
+    def lost_carrier(self, ports: Sequence[str]) -> dict[str, bool]:
+        """Return, for each of these devices that exists, whether it had a carrier and has none now.
+
+        Raises KernelError.
+        """
+        found = {}
+        for name, answer in self._ask(ports).items():
+            said = frames.attributes(answer, frames.HEADER_BYTES + linkdump.IFINFOMSG.size)
+            found[name] = (
+                said.get(IFLA_CARRIER) == b"\0" and frames.number(said.get(IFLA_CARRIER_UP_COUNT)) > 0
+            )
+        return found
 
     def ensure(
         self, links: Sequence[Link], peers: Mapping[str, PeerSpec] | None = None

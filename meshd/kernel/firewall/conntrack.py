@@ -11,7 +11,7 @@ Layouts: linux/netfilter/nfnetlink_conntrack.h.
 
 import errno
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Set
-from socket import AF_INET, AF_INET6, IPPROTO_UDP
+from socket import AF_INET, AF_INET6, IPPROTO_TCP, IPPROTO_UDP
 from typing import NamedTuple
 
 from meshd.errors import KernelError
@@ -19,7 +19,7 @@ from meshd.kernel import failures
 from meshd.kernel.firewall.nftelements import BODY_BYTES, NFGENMSG
 from meshd.kernel.netlink import frames, netlink
 from meshd.kernel.netlink.frames import attribute, attributes, nested
-from meshd.plan.changes.stale_flows import ConntrackEntry, FlowChanges, Published, is_stale
+from meshd.plan.changes.stale_flows import ConntrackEntry, FlowChanges, Published, TcpConnection, is_stale
 
 # The most filtered conntrack dumps to request. If more would be needed, one unfiltered dump is faster,
 # because each filtered dump walks the whole conntrack table (9 ms at 262,144 buckets).
@@ -46,6 +46,8 @@ A conntrack dump is searched for these prefixes instead of for every single addr
 MARKS_MAX = 64
 CTA_PROTOINFO, CTA_PROTOINFO_TCP, CTA_PROTOINFO_TCP_STATE = 4, 1, 1
 TCP_OPEN = (b"\x02", b"\x03")  # TCP_CONNTRACK_SYN_RECV and TCP_CONNTRACK_ESTABLISHED
+TCP_SYN_SENT = b"\x01"
+TCP_CLOSED = (b"\x07", b"\x08")  # TIME_WAIT and CLOSE, in which a new SYN replaces the entry
 
 _ABSENT = (errno.EINVAL, errno.EOPNOTSUPP, errno.EPROTONOSUPPORT)
 _Requests = list[tuple[bytes, Collection[bytes]]]
@@ -56,6 +58,7 @@ class _Entry(NamedTuple):
     family: int
     name: bytes  # the netlink attributes that identify the conntrack entry in a delete request
     protocol_info: bytes  # the attributes in CTA_PROTOINFO, unparsed
+    sport: int  # the client's port
 
 
 class Conntrack:
@@ -110,7 +113,9 @@ class Conntrack:
 
         An entry that is listed twice counts once.
         """
-        families = {entry.name: entry.family for entry in stale}
+        return self._delete_named({entry.name: entry.family for entry in stale})
+
+    def _delete_named(self, families: Mapping[bytes, int]) -> int:
         deletes = [request(IPCTNL_MSG_CT_DELETE, family, name) for name, family in families.items()]
         failures.check("deleting conntrack entries", self._socket().transact(deletes), {errno.ENOENT})
         return len(deletes)
@@ -120,13 +125,26 @@ class Conntrack:
 
         Raises KernelError.
         """
-        count = 0
-        for entry in self._dump(request(IPCTNL_MSG_CT_GET, 0), ips):
-            _, _, dst, _, reply_src, *_ = entry.tracked
-            if reply_src in ips and dst != reply_src:
+        return sum(each.is_open for each in self.redirected_tcp(ips))
+
+    def redirected_tcp(self, ips: Set[bytes]) -> list[TcpConnection]:
+        """Return the TCP connections that DNAT has directed to these addresses, except closed ones.
+
+        Raises KernelError.
+        """
+        found = []
+        for entry in self._dump(request(IPCTNL_MSG_CT_GET, 0), _few(ips)) if self._count() != 0 else ():
+            protocol, _, dst, _, reply_src, *_ = entry.tracked
+            if protocol == IPPROTO_TCP and reply_src in ips and dst != reply_src:
                 tcp = frames.within(attributes(entry.protocol_info), CTA_PROTOINFO_TCP)
-                count += tcp.get(CTA_PROTOINFO_TCP_STATE) in TCP_OPEN
-        return count
+                if (state := tcp.get(CTA_PROTOINFO_TCP_STATE)) not in TCP_CLOSED:
+                    answered, is_open = state != TCP_SYN_SENT, state in TCP_OPEN
+                    found.append(TcpConnection(entry.tracked, entry.sport, answered, is_open, entry.name))
+        return found
+
+    def forget_tcp(self, connections: Iterable[TcpConnection]) -> None:
+        """Delete the entries of connections that ``redirected_tcp`` returned. Raises KernelError."""
+        self._delete_named({each.name: frames.family(each.tracked.src) for each in connections})
 
     def opened_by(self, sources: Set[bytes]) -> set[tuple[bytes, bytes]]:
         """Return the source and destination of each connection from these addresses. Raises KernelError."""
@@ -224,10 +242,10 @@ def _entry(family: int, said: Mapping[int, bytes]) -> _Entry | None:
         return None
     name = nested(CTA_TUPLE_ORIG, said[CTA_TUPLE_ORIG])
     name += b"".join(attribute(kind, said[kind]) for kind in (CTA_ID, CTA_ZONE) if kind in said)
-    protocol, src, dst, _, dport = one
+    protocol, src, dst, sport, dport = one
     _, from_, back, from_port, _ = other
     tracked = ConntrackEntry(protocol, src, dst, dport, from_, from_port, back)
-    return _Entry(tracked, family, name, said.get(CTA_PROTOINFO, b""))
+    return _Entry(tracked, family, name, said.get(CTA_PROTOINFO, b""), sport)
 
 
 def _tuple(parts: Mapping[int, bytes]) -> tuple[int, bytes, bytes, int, int] | None:

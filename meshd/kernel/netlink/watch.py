@@ -7,7 +7,7 @@ The stream omits:
 * routes without our protocol number,
 * neighbours that the kernel learns, and the FDB entry for a device's own MAC,
 * changes to other programs' NAT tables and sets,
-* changes to device properties that meshd does not manage.
+* changes to device properties that meshd does not manage, except the carrier of an endpoint's veth.
 """
 
 import collections
@@ -39,7 +39,7 @@ NETLINK_RCVBUF_BYTES = 64 * 1024 * 1024  # the event socket's receive buffer; ho
 EVENT_GATHER_S = 0.005
 EVENTS_PER_READ = 256  # events read before yielding to the event loop; each takes 6 us
 
-What = Literal["link", "fdb", "neighbour", "address", "route", "firewall", "other firewall"]
+What = Literal["link", "carrier", "fdb", "neighbour", "address", "route", "firewall", "other firewall"]
 
 RTNLGRP_LINK, RTNLGRP_NEIGH, RTNLGRP_IPV4_IFADDR, RTNLGRP_IPV6_IFADDR = 1, 3, 5, 9
 RTNLGRP_IPV4_ROUTE, RTNLGRP_IPV6_ROUTE, RTNLGRP_IPV6_RULE = 7, 11, 19
@@ -293,7 +293,9 @@ class Watch:
             if names.is_ours(seen.name):
                 self._ours.add(seen.ifindex)
             if before is not None and self._visible(before) == self._visible(seen):
-                return None
+                toggled = (before.flags ^ seen.flags) & linkdump.IFF_LOWER_UP
+                is_port = seen.name.startswith(names.VETH) and seen.ifindex in self._ours
+                return KernelEvent("carrier", seen.ifindex, seen.name) if toggled and is_port else None
         if before is not None and _lost_its_name(before.name, seen.name):
             return KernelEvent("link", seen.ifindex, before.name, gone=True)
         if seen.name.startswith(names.PEER) and names.is_ours(seen.name):

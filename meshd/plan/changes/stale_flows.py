@@ -33,6 +33,16 @@ class ConntrackEntry(NamedTuple):
     back: bytes = b""  # the destination of replies; for a masqueraded connection, this host
 
 
+class TcpConnection(NamedTuple):
+    """The conntrack entry of a TCP connection."""
+
+    tracked: ConntrackEntry
+    sport: int  # the client's port
+    answered: bool  # whether the server has answered the SYN
+    is_open: bool  # whether it was answered, and neither end has begun to close it
+    name: bytes = b""  # identifies the entry in a request to delete it
+
+
 class Published(NamedTuple):
     """A port that is published on this host."""
 

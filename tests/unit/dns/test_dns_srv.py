@@ -14,6 +14,7 @@ from meshd.services.spec import ServiceRequest
 from meshd.services.table import ServiceTable
 from meshd.state.names import Names
 from meshd.state.networks.request import NetworkRequest
+from meshd.state.readiness import Reach
 from tests.support.attaching import ask
 from tests.support.world import World, attach
 
@@ -32,7 +33,7 @@ class Site:
     def ask(self, name, kind=message.SRV, on=None):
         """Return the answer's records, or its code if it has none, or None if the query is relayed."""
         host = self.host
-        zone = Zone(Names(), host.endpoints, host.networks, {}, (), DnsNames(host.part(ServiceTable)))
+        zone = Zone(Names(), host.endpoints, host.networks, {}, Reach(), DnsNames(host.part(ServiceTable)))
         if (found := zone.answer(name, kind, Client((self.network.id,) if on is None else on))) is None:
             return None
         query = dns.message.make_query(name, kind).to_wire()

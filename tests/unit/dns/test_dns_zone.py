@@ -11,6 +11,7 @@ from meshd.dns import message
 from meshd.dns.zone import Client, Zone
 from meshd.model import Endpoint, Network, Subnet
 from meshd.state.names import Names
+from meshd.state.readiness import Reach
 
 BLUE, RED, HERE, THERE = b"b" * 16, b"r" * 16, b"h" * 16, b"t" * 16
 NETWORKS = {
@@ -28,7 +29,7 @@ def site(*endpoints, records=(), failed=()):
         id_ = number.to_bytes(16, "big")
         known[id_] = Endpoint(network, host, name, number, packed, b"\2" + bytes(5), "eth0", aliases)
         names.put(id_, None, known[id_])
-    return Zone(names, known, NETWORKS, dict(records), failed)
+    return Zone(names, known, NETWORKS, dict(records), Reach({*failed}))
 
 
 def reply(zone, name, kind=message.A, on=(BLUE,), **client):

@@ -23,6 +23,7 @@ from meshd.services.monitor import NO_BACKENDS, Monitor
 from meshd.services.spec import ServiceRequest, ServiceUpdate
 from meshd.services.table import ServiceTable
 from meshd.state.names import Names
+from meshd.state.readiness import Reach
 from tests.support.attaching import ask, made
 from tests.support.world import World, attach
 
@@ -242,7 +243,7 @@ async def test_dns_gives_the_services_address_and_on_request_its_backends(autoju
         host, names = site.one, Names()
         namesake = await attach(host, ask(cookie=8, name="web"))
         names.put(namesake.id, None, namesake.endpoint)
-        zone = Zone(names, host.endpoints, host.networks, {}, (), DnsNames(host.part(ServiceTable)))
+        zone = Zone(names, host.endpoints, host.networks, {}, Reach(), DnsNames(host.part(ServiceTable)))
         client, (address,) = Client((site.network.id,)), host.part(ServiceTable)[site.service].ips
         await drain.set_draining(host, site.web1.id, draining=True)
         for suffix in ("", ".blue", ".blue.mesh.internal"):
