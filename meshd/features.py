@@ -19,6 +19,7 @@ from meshd.policy.outside_feature import FEATURE as POLICY_OUTSIDE
 from meshd.runtime import eventlog
 from meshd.services.backend_feature import FEATURE as BACKENDS
 from meshd.services.feature import FEATURE as SERVICES
+from meshd.services.reach_feature import FEATURE as REACH
 
 FEATURES = (
     Feature(eventlog.hooks),
@@ -31,6 +32,7 @@ FEATURES = (
     BRIDGES,
     SERVICES,
     BACKENDS,
+    REACH,
     FEEDS,
     POLICY,
     POLICY_ENFORCEMENT,

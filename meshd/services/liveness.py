@@ -1,0 +1,165 @@
+"""Asks backends themselves whether they are alive, if their host has failed or the path to it is broken.
+
+A dead daemon is not a dead host, so membership cannot tell whether a backend's connections still work. This
+host therefore sends the backend ARP requests and neighbour solicitations through VXLAN. The container's
+kernel answers them without any daemon. An nftables rule counts the frames that arrive from the backend, so
+ordinary traffic is a sign of life too. The rule exists only while a backend is in doubt.
+"""
+
+import errno
+import struct
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+import trio
+
+from meshd.errors import KernelError
+from meshd.model import Address, Endpoint, EndpointId, NetworkId, text_ip
+from meshd.monitor import frames
+from meshd.plan import names, tunnel
+from meshd.plan.elements import SetSpec
+from meshd.plan.firewall import FRAME_TYPE, link_local
+from meshd.plan.rulesets import Ruleset
+from meshd.plan.served import entry_mac
+from meshd.runtime.cluster import Cluster
+from meshd.services.table import ServiceTable
+from meshd.state.networks.encrypted import is_encrypted
+from meshd.state.readiness import Silence
+
+ROUND_S = 0.25
+# Silence is counted in probes instead of seconds, so that a stall of this daemon does not count.
+BRIEF_MISSES, LASTING_MISSES = 2, 12
+SETTLED_EVERY = (
+    8  # a backend that keeps answering, or stays silent, is probed only in one of this many rounds
+)
+PROBED_PER_ROUND = 128
+COUNTED_S = 60  # how long the kernel keeps a backend's counter after its last frame
+
+_CHAINS = f"""\
+	chain m_liveness {{
+		type filter hook prerouting priority filter - 10; policy accept;
+		iifname "{names.VXLAN}*" ether saddr @m_doubted update @m_heard {{ ether saddr }}
+	}}"""
+_ARP_REQUEST = bytes.fromhex("0806 0001 0800 06 04 0001")  # EtherType, Ethernet, IPv4, their sizes, opcode
+_ICMPV6, _SOLICITATION, _SOURCE_MAC_OPTION = 58, 135, b"\x01\x01"
+# Errors that say nothing about the path, because this host lacks resources to send a probe.
+_NOT_SENT = (errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOBUFS, errno.EAGAIN)
+
+
+def probe_frame(source: bytes, mac: bytes, ip: bytes) -> bytes:
+    """Build the frame that makes the interface with ``mac`` and ``ip`` reply to the MAC ``source``."""
+    if len(ip) == 4:  # the sender's address is 0.0.0.0, which changes no ARP cache (RFC 5227)
+        return mac + source + _ARP_REQUEST + source + bytes(4) + bytes(6) + ip
+    addresses, body = link_local(source) + ip, bytes(4) + ip + _SOURCE_MAC_OPTION + source
+    length = 4 + len(body)
+    summed = addresses + struct.pack("!HHBB", length, _ICMPV6, _SOLICITATION, 0) + body
+    checksum = -int.from_bytes(summed) % 0xFFFF  # the Internet checksum is arithmetic modulo 0xFFFF
+    header = struct.pack("!IHBB", 6 << 28, length, _ICMPV6, 255) + addresses
+    return mac + source + FRAME_TYPE[16] + header + struct.pack("!BBH", _SOLICITATION, 0, checksum) + body
+
+
+@dataclass
+class _Probed:
+    """The results of probing one backend."""
+
+    frames: int = 0  # the kernel's count of the backend's frames, when it was last read
+    misses: int = 0  # consecutive probes after which no frame had arrived
+    due: int = 0  # the round in which the backend is probed next
+
+    @property
+    def silence(self) -> Silence | None:
+        if self.misses < BRIEF_MISSES:
+            return None
+        return Silence.BRIEF if self.misses < LASTING_MISSES else Silence.LASTING
+
+
+class Liveness:
+    """Probes the backends that are in doubt, and tells the service table which of them are silent."""
+
+    def __init__(self, cluster: Cluster, table: ServiceTable) -> None:
+        self._cluster, self._table = cluster, table
+        self._probed: dict[EndpointId, _Probed] = {}
+        self._round = 0
+        self._changed = trio.Event()
+        sets = {
+            "doubted": SetSpec("bridge", ("ether_addr",)),
+            "heard": SetSpec("bridge", ("ether_addr",), learned=True, timeout_s=COUNTED_S, counted=True),
+        }
+        self.ruleset = Ruleset("liveness", sets, {"bridge": _CHAINS}, from_records=False)
+        table.listeners.append(lambda _: self._changed.set())
+
+    async def run(self) -> None:
+        """Probe until cancelled."""
+        while True:
+            self._changed = trio.Event()
+            doubted = self._table.doubted()
+            self._probed = {id_: self._probed.get(id_) or _Probed(due=self._round) for id_ in doubted}
+            self.ruleset.put(None, {self.ruleset.key("doubted", each.mac): b"" for each in doubted.values()})
+            self._report()
+            if not doubted:
+                await self._changed.wait()
+            while not self._changed.is_set():
+                await self._probe_round(doubted)
+
+    async def _probe_round(self, doubted: Mapping[EndpointId, Endpoint]) -> None:
+        """Probe the backends that are due, and wait ROUND_S for their answers."""
+        self._round += 1
+        reconciler, probed = self._cluster.reconciler, self._probed
+        due = sorted(
+            (id_ for id_ in probed if probed[id_].due <= self._round), key=lambda id_: probed[id_].due
+        )
+        del due[PROBED_PER_ROUND:]
+        for id_ in due:
+            probed[id_].due = self._round + SETTLED_EVERY
+        if due:
+            await reconciler.settled()
+        sources = {network: self._sources(network) for network in {doubted[id_].network for id_ in due}}
+        sent = [id_ for id_ in due if self._send(doubted[id_], sources[doubted[id_].network])]
+        await trio.sleep(ROUND_S)
+        if not sent or self.ruleset.error is not None:
+            return
+        try:
+            heard = await reconciler.learned(self.ruleset, "heard")
+        except KernelError:
+            return
+        for id_ in sent:
+            each, usage = probed[id_], heard.get(self.ruleset.key("heard", doubted[id_].mac))
+            count = 0 if usage is None else usage.packets
+            each.misses = each.misses + 1 if count in (0, each.frames) else 0
+            each.frames = count
+            if 0 < each.misses < LASTING_MISSES:
+                each.due = self._round
+        self._report()
+
+    def _sources(self, network: NetworkId) -> list[bytes]:
+        """Return the MACs to probe from: those that other hosts most likely have in their FDBs.
+
+        A host without a daemon has not learnt of this host's newer endpoints, so the oldest is used.
+        """
+        cluster = self._cluster
+        local = (cluster.endpoints[id_] for id_ in cluster.endpoints.at(network, cluster.me))
+        oldest = min(local, key=lambda each: each.created_ms, default=None)
+        found = [] if oldest is None else [oldest.mac]
+        return [*found, entry_mac(cluster.me)] if cluster.served.networks.get(network) else found
+
+    def _send(self, backend: Endpoint, sources: list[bytes]) -> bool:
+        """Probe each of a backend's addresses. Return whether a missing answer would count as silence."""
+        cluster, ends = self._cluster, (self._cluster.me, backend.host)
+        network = cluster.networks.get(backend.network)
+        if network is None or not sources or any(host not in cluster.hosts for host in ends):
+            return False
+        here, there = (
+            text_ip(tunnel.address(cluster.mark, host) if is_encrypted(network) else cluster.hosts[host].vtep)
+            for host in ends
+        )
+        target = Address(there, cluster.settings.vxlan.port)
+        try:
+            for source in sources:
+                for ip in backend.ips:
+                    frames.send_frame(here, target, network.vni, probe_frame(source, backend.mac, ip))
+        except OSError as error:
+            return error.errno not in _NOT_SENT
+        return True
+
+    def _report(self) -> None:
+        self._table.set_silent({id_: each.silence for id_, each in self._probed.items() if each.silence})
