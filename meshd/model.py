@@ -325,12 +325,13 @@ class Released(Extensible, frozen=True, array_like=True, gc=False):
 class Removed(Extensible, frozen=True, array_like=True, gc=False):
     """The body of a network's tombstone.
 
-    Several hosts may write it concurrently with the same version, so it must have no field on which they
-    could disagree.
+    Several hosts may write it concurrently with the same version, so they must agree on every field.
     """
 
     name: Name
     proof: Proof = b""
+    # The network of the same name that this one was merged into, if any (networks/twins.py).
+    into: Annotated[bytes, msgspec.Meta(max_length=16)] = b""
 
 
 class Grant(Extensible, frozen=True, array_like=True, gc=False):

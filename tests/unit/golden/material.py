@@ -132,6 +132,7 @@ ITEMS: dict[str, Item] = {
     ),
     "network": Item(Kind.NETWORK, NET, Version(0, 3, A), NETWORK),
     "network-removed": Item(Kind.NETWORK, B, Version(0, 4, A), Removed("green"), dead=True),
+    "network-merged": Item(Kind.NETWORK, b"m" * 16, Version(0, 5, A), Removed("green", into=A), dead=True),
     "endpoint": Item(Kind.ENDPOINT, END, Version(1_790_000_000_001, 1, A), ENDPOINT, origin=A, seq=18),
     "endpoint-released": Item(
         Kind.ENDPOINT, B, Version(1_790_000_000_001, 2, A), Released(NET, 6), dead=True, origin=A, seq=19
