@@ -29,6 +29,15 @@ class Safe(str):
     __slots__ = ()
 
 
+NAMES_SHOWN = 5
+
+
+def first_few(names: Sequence[object]) -> str:
+    """List the first few names, and count the rest."""
+    more = len(names) - NAMES_SHOWN
+    return ", ".join(map(printable, names[:NAMES_SHOWN])) + (f" and {more} more" if more > 0 else "")
+
+
 def printable(value: object) -> str:
     """Format a value as one line of text.
 

@@ -1,6 +1,7 @@
 """Collects the diagnostic files for ``meshctl report``, to attach to a bug report. They contain no keys."""
 
 from collections.abc import Sequence
+from types import NoneType
 
 import msgspec
 
@@ -15,8 +16,10 @@ from meshd.model import HostId
 from meshd.networks.views import all_networks
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.hooks import Hooks
+from meshd.runtime.query import Query
 
 TEXT_MAX_CHARS = 1024 * 1024
+QUERY = Query("report", NoneType, dict[str, str], timeout_s=doctor.EXAMINE.timeout_s)
 
 
 async def texts(cluster: Cluster) -> dict[str, str]:
@@ -45,11 +48,11 @@ def _pretty(document: bytes) -> str:
 
 async def collect(cluster: Cluster, hosts: Sequence[HostId]) -> dict[str, dict[str, str]]:
     """Return the files of these hosts, by host name. A host that does not answer gets only an error.txt."""
-    answers, errors = await queries.ask_all(cluster, hosts, "report", None, dict[str, str])
+    answers, errors = await queries.ask_all(cluster, hosts, QUERY, None)
     answers |= {host: {"error.txt": f"{why}\n"} for host, why in errors.items()}
     return {cluster.host_name(host): files for host, files in answers.items()}
 
 
 def hooks(cluster: Cluster) -> Hooks:
     """Answer other hosts' requests for this host's diagnostic files."""
-    return Hooks(queries={"report": lambda _: texts(cluster)})
+    return Hooks(queries=[QUERY.answered_by(lambda _: texts(cluster))])

@@ -127,18 +127,18 @@ async def _watch(cluster: Cluster, path: Ends, port: int, publisher: published.P
     back = evidence.Question((replace(servers[0], host=host), client), network, watch)
 
     counted, deadline = Survey(), trio.current_time() + WATCH_S
-    began = (await hosts.ask(evidence.BEGIN, inward, bool, required=True)).get(host)
+    began = (await hosts.ask(evidence.BEGIN, inward, required=True)).get(host)
     # Each survey covers about a second, and the client's packets may come at any time.
     while began and trio.current_time() < deadline:
-        for each in (await hosts.ask(evidence.EXAMINE, back, Survey)).values():
+        for each in (await hosts.ask(evidence.EXAMINE, back)).values():
             legacy = tuple(dict.fromkeys(counted.legacy + each.legacy))
             counted = Survey(counters=counted.counters | each.counters, legacy=legacy)
         await trio.sleep(PAUSE_S)
-    seen = (await hosts.ask(evidence.END, inward, dict[str, Seen], required=True)).get(host)
+    seen = (await hosts.ask(evidence.END, inward, required=True)).get(host)
     if not began or seen is None:
         return hosts.silent.get(host) or Silence("it cannot trace packets", TRACE_AGAIN)
     marks = evidence.with_marks(back, host, {"out_bare": seen.get("back_bare", Seen())}).marks
-    survey = (await hosts.ask(evidence.EXAMINE, replace(back, watch="", marks=marks), Survey)).get(host)
+    survey = (await hosts.ask(evidence.EXAMINE, replace(back, watch="", marks=marks))).get(host)
     return Facts(
         seen=seen, survey=replace(survey or counted, counters=counted.counters, legacy=counted.legacy)
     )

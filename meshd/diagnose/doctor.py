@@ -5,16 +5,17 @@ findings. The checks in ``LOOKED_AT`` run only when doctor is called.
 """
 
 import shutil
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
+from types import NoneType
 
 import msgspec
 import trio
 
 from meshd import __version__, shell
 from meshd.diagnose import hostsurvey, kubernetes, paused
-from meshd.errors import KernelError, MeshdError
+from meshd.errors import KernelError
 from meshd.hosts import queries
 from meshd.hosts.health import problems
 from meshd.hosts.peers import NO_TCP
@@ -23,6 +24,7 @@ from meshd.monitor.local import LocalChecks
 from meshd.networks import encryption
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.hooks import ABSENT, FAIL, OK, WARN, Finding
+from meshd.runtime.query import Handler, Query
 from meshd.runtime.tables import Tables
 from meshd.swim.members import State
 
@@ -37,6 +39,8 @@ ROOM_MIN_BYTES = 64 * 1024 * 1024
 LAG_S = 1.0
 COMPARE_S = 3.0
 
+CLOCK = Query("clock", NoneType, int)  # the answer is Unix time in milliseconds
+EXAMINE = Query("doctor", NoneType, list[Finding], timeout_s=25.0)
 
 WATCHED = (
     "address", "peers", "identity", "state", "keys", "networks", "bridges", "other firewalls",
@@ -145,24 +149,22 @@ LOOKED_AT: tuple[Callable[[Cluster], Finding], ...] = (
 
 async def ask_others(cluster: Cluster) -> list[Finding]:
     """Ask up to CLOCKS_ASKED other hosts for the time, to check both the clock and TCP."""
-    others = [host for host in cluster.alive() if host != cluster.me][:CLOCKS_ASKED]
-    off: dict[str, float] = {}
+    # Each host asks its successors by id, so that `doctor --all` does not send all queries to the same hosts.
+    alive = cluster.alive()
+    here = alive.index(cluster.me)
+    others = [*alive[here + 1 :], *alive[:here]][:CLOCKS_ASKED]
 
-    async def compare(host: HostId) -> None:
+    async def ahead_s(host: HostId) -> float:
         began = cluster.wall_ms()
-        try:
-            theirs = await queries.ask(cluster, host, "clock", None, int)
-        except MeshdError:
-            return
-        off[cluster.host_name(host)] = (theirs - (began + cluster.wall_ms()) / 2) / 1000
+        theirs = await queries.ask(cluster, host, CLOCK, None)
+        # The other host read its clock at some time during the query, so a slow answer is no offset.
+        return (theirs - min(max(theirs, began), cluster.wall_ms())) / 1000
 
-    async with trio.open_nursery() as nursery:
-        for host in others:
-            nursery.start_soon(compare, host)
-    found = [_clocks(off)]
+    off, errors = await queries.gather(others, ahead_s)
+    found = [_clocks({cluster.host_name(host): seconds for host, seconds in off.items()})]
     if cluster.alarms.is_active(NO_TCP):
         return found  # the alarm is listed as this check's finding
-    if silent := sorted({*map(cluster.host_name, others)} - off.keys()):
+    if silent := sorted(map(cluster.host_name, errors)):
         detail = f"{text_first(silent, NAMED_MAX)}: no answer to queries over TCP"
         return [*found, Finding(NO_TCP.check, WARN, detail, shell.meshctl("ping", silent[0]))]
     return [*found, Finding(NO_TCP.check, OK, f"{len(off)} of {len(others)} queried hosts answered")]
@@ -216,28 +218,18 @@ async def examine(cluster: Cluster) -> list[Finding]:
 
 async def examine_all(cluster: Cluster, wanted: Sequence[HostId]) -> list[Finding]:
     """Run the checks on each of the ``wanted`` hosts."""
-    found: dict[HostId, list[Finding]] = {}
-
-    async def one(host: HostId) -> None:
-        name = cluster.host_name(host)
-        try:
-            findings = await queries.ask(cluster, host, "doctor", None, list[Finding])
-        except MeshdError as error:
-            findings = [Finding("daemon", FAIL, error.what, shell.meshctl("ping", name))]
-        found[host] = [msgspec.structs.replace(each, host=name) for each in findings]
-
-    async with trio.open_nursery() as nursery:
-        for host in wanted:
-            nursery.start_soon(one, host)
-    return [each for host in wanted for each in found[host]]
+    found, errors = await queries.ask_all(cluster, wanted, EXAMINE, None)
+    for host, error in errors.items():
+        found[host] = [Finding("daemon", FAIL, error, shell.meshctl("ping", cluster.host_name(host)))]
+    return [
+        msgspec.structs.replace(each, host=cluster.host_name(host)) for host in wanted for each in found[host]
+    ]
 
 
-async def _examine(cluster: Cluster, _: bytes) -> list[Finding]:
-    return await examine(cluster)
+def handlers(cluster: Cluster) -> list[Handler]:
+    """Return the handlers of doctor's queries."""
 
+    async def clock(_: None) -> int:
+        return cluster.wall_ms()
 
-async def _clock(cluster: Cluster, _: bytes) -> int:
-    return cluster.wall_ms()
-
-
-QUERIES: dict[str, Callable[[Cluster, bytes], Awaitable[object]]] = {"doctor": _examine, "clock": _clock}
+    return [EXAMINE.answered_by(lambda _: examine(cluster)), CLOCK.answered_by(clock)]

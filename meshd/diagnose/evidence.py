@@ -29,6 +29,7 @@ from meshd.plan import names
 from meshd.plan.desired import BRIDGED_DRIVERS
 from meshd.plan.host import forwarding
 from meshd.runtime.cluster import Cluster
+from meshd.runtime.query import Handler, Query
 from meshd.runtime.tables import Tables
 from meshd.state.networks.encrypted import is_encrypted
 
@@ -412,39 +413,32 @@ async def answered(ip: str, port: int) -> Answer:
     return "answered"
 
 
-def decode(body: bytes) -> Question:
-    """Decode another host's request. Raises BadRequest."""
+def checked(asked: Question) -> Question:
+    """Return another host's request if its addresses, which end up in nft rules, are valid.
+
+    Raises BadRequest.
+    """
     try:
-        asked = msgspec.json.decode(body, type=Question)
         for end in asked.ends:
             ip_address(end.ip or "::")
         for address in (*(each for each, _ in asked.translated), *asked.upstream):
             ip_address(address)
-    except ValueError:  # includes msgspec's decoding errors
+    except ValueError:
         raise BadRequest("the question is not understood") from None
     return asked
 
 
-async def _begin(cluster: Cluster, body: bytes) -> bool:
-    return await begin(cluster, decode(body))
+BEGIN = Query("path-begin", Question, bool)
+LOOK = Query("path-look", Question, Facts)
+END = Query("path-end", Question, dict[str, Seen])
+EXAMINE = Query("path-examine", Question, Survey)
 
 
-async def _look(cluster: Cluster, body: bytes) -> Facts:
-    return await look(cluster, decode(body))
-
-
-async def _end(cluster: Cluster, body: bytes) -> dict[str, Seen]:
-    return await end(cluster, decode(body))
-
-
-async def _examine(cluster: Cluster, body: bytes) -> Survey:
-    return await examine(cluster, decode(body))
-
-
-BEGIN, LOOK, END, EXAMINE = "path-begin", "path-look", "path-end", "path-examine"
-QUERIES: dict[str, Callable[[Cluster, bytes], Awaitable[object]]] = {
-    BEGIN: _begin,
-    LOOK: _look,
-    END: _end,
-    EXAMINE: _examine,
-}
+def handlers(cluster: Cluster) -> list[Handler]:
+    """Return the handlers of the queries about a path."""
+    return [
+        BEGIN.answered_by(lambda asked: begin(cluster, checked(asked))),
+        LOOK.answered_by(lambda asked: look(cluster, checked(asked))),
+        END.answered_by(lambda asked: end(cluster, checked(asked))),
+        EXAMINE.answered_by(lambda asked: examine(cluster, checked(asked))),
+    ]

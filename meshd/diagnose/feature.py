@@ -10,8 +10,8 @@ from meshd.runtime.hooks import Hooks
 
 
 def _hooks(cluster: Cluster) -> Hooks:
-    queries = {**doctor.QUERIES, **evidence.QUERIES, relay.RELAY: relay.answer}
-    return Hooks(queries={name: partial(answer, cluster) for name, answer in queries.items()})
+    relaying = relay.RELAY.answered_by(partial(relay.answer, cluster))
+    return Hooks(queries=[*doctor.handlers(cluster), *evidence.handlers(cluster), relaying])
 
 
 FEATURE = Feature(_hooks, ROUTES)

@@ -9,7 +9,6 @@ import re
 from contextlib import suppress
 
 import msgspec
-import trio
 
 from meshd import shell
 from meshd.config import DockerSettings, docker_host_options
@@ -19,14 +18,16 @@ from meshd.diagnose.facts import End, Step, Survey, Verdict
 from meshd.diagnose.trace import Ends, TraceRequest
 from meshd.errors import MeshdError
 from meshd.hosts import queries
+from meshd.model import EndpointId
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.hooks import WARN, Finding
+from meshd.runtime.query import Query
 from meshd.services.table import ServiceTable
 from meshd.state.readiness import Health
 
-QUERY = "docker-unpause"  # asks an endpoint's host for the command that unpauses the endpoint's container
-HEALTH_QUERY = "docker-health-log"  # asks it for the command that shows the container's health log
-ANSWERED_WITHIN_S = 2.0
+# These ask an endpoint's host for the commands that unpause its container and that show its health log.
+QUERY = Query("docker-unpause", EndpointId, str, timeout_s=1.0)
+HEALTH_QUERY = Query("docker-health-log", EndpointId, str, timeout_s=1.0)
 # The failed steps that a pause explains. Any other failed step is a second fault, with evidence of its own.
 SYMPTOMS = ("container", "answer", "reply", "backends", "application", "published")
 CONTAINER_ID = re.compile(r"(?P<podman>libpod-)?(?P<id>[0-9a-f]{12})[0-9a-f]{52}")  # in a cgroup's path
@@ -94,8 +95,8 @@ async def _with_health_log(cluster: Cluster, ends: Ends, verdict: Verdict) -> Ve
     if not failing or any(each.endpoint.draining for each in backends):
         return verdict
     backend, command = min(failing, key=lambda each: each.endpoint.name), ""
-    with suppress(MeshdError), trio.move_on_after(ANSWERED_WITHIN_S):
-        command = await queries.ask(cluster, backend.endpoint.host, HEALTH_QUERY, backend.id, str)
+    with suppress(MeshdError):
+        command = await queries.ask(cluster, backend.endpoint.host, HEALTH_QUERY, backend.id)
     name, host = backend.endpoint.name, cluster.host_name(backend.endpoint.host)
     remedy = f"on {host}, repair {name} or its HEALTHCHECK; Docker's health log shows why the check fails"
     remedy += f": {command}" if command else ""
@@ -126,8 +127,8 @@ async def _reported(cluster: Cluster, end: End) -> Step | None:
     if endpoint is None or endpoint.health != Health.PAUSED or end.host_state != "alive":
         return None
     command = ""
-    with suppress(MeshdError), trio.move_on_after(ANSWERED_WITHIN_S):
-        command = await queries.ask(cluster, endpoint.host, QUERY, bytes.fromhex(end.id), str)
+    with suppress(MeshdError):
+        command = await queries.ask(cluster, endpoint.host, QUERY, bytes.fromhex(end.id))
     if not command:  # the record may be out of date, because its host's daemon no longer follows Docker
         return None
     return Place(end.host_name).fault_line(

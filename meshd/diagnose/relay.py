@@ -6,13 +6,13 @@ still need evidence from the unreachable host.
 
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
-from typing import Literal, TypeVar
+from typing import Literal, TypeVar, cast
 
 import msgspec
 import trio
 
 from meshd import shell
-from meshd.diagnose.evidence import Question, decode
+from meshd.diagnose.evidence import Question, checked
 from meshd.diagnose.facts import LOSS_MIN, HexId, Silence
 from meshd.diagnose.known import CONNECT_S, connect
 from meshd.diagnose.path import AWAY, restart_if_hung
@@ -21,22 +21,27 @@ from meshd.hosts import queries
 from meshd.kernel.firewall.packetwatch import PROBE_PORT
 from meshd.model import HostId
 from meshd.runtime.cluster import Cluster
+from meshd.runtime.query import Query
 from meshd.swim.members import State
 
 T = TypeVar("T")
 
-RELAY = "path-relay"
 RELAYS_TRIED = 3
 # The connection attempts that measure packet loss. Each gives up before TCP would retransmit its SYN.
 ATTEMPTS, ATTEMPT_EVERY_S, ATTEMPT_S = 16, 0.02, 0.9
+
+RelayedName = Literal["", "path-begin", "path-look", "path-end", "path-examine"]
 
 
 class Relayed(msgspec.Struct, frozen=True):
     """A request to pass the query ``name`` on to ``host``. If ``name`` is "", only test the connection."""
 
     host: HexId
-    name: Literal["", "path-begin", "path-look", "path-end", "path-examine"] = ""
-    question: msgspec.Raw = msgspec.Raw(b"null")
+    name: RelayedName = ""
+    question: Question | None = None
+
+
+RELAY = Query("path-relay", Relayed, msgspec.Raw)  # the answer is that of the relayed query
 
 
 class Hosts:
@@ -53,9 +58,9 @@ class Hosts:
         """(lost, sent) connection attempts, if a query failed on a path with partial packet loss."""
 
     async def ask(
-        self, name: str, asked: Question | Mapping[str, Question], shape: type[T], *, required: bool = False
+        self, query: Query[Question, T], asked: Question | Mapping[str, Question], *, required: bool = False
     ) -> dict[str, T]:
-        """Send the query ``name`` to all hosts concurrently, and return the answers by host.
+        """Send a query to all hosts concurrently, and return the answers by host.
 
         ``asked`` is one question for all, or one per host. A host that fails a ``required`` query is added to
         ``silent`` and not asked again.
@@ -65,7 +70,7 @@ class Hosts:
         async def one(host: str) -> None:
             question = asked if isinstance(asked, Question) else asked[host]
             try:
-                found[host] = await self._query(host, name, question, shape)
+                found[host] = await self._query(host, query, question)
             except MeshdError as error:
                 direct = isinstance(error, queries.Unanswered) and host not in self.through
                 if direct and await self._loses_packets(host):
@@ -116,11 +121,13 @@ class Hosts:
             self.connections_lost = len(lost), ATTEMPTS
         return self.connections_lost is not None
 
-    async def _query(self, host: str, name: str, question: Question, shape: type[T]) -> T:
+    async def _query(self, host: str, query: Query[Question, T], question: Question) -> T:
         if host not in self.through:
-            return await queries.ask(self._cluster, bytes.fromhex(host), name, question, shape)
-        relayed = {"host": host, "name": name, "question": question}
-        return await queries.ask(self._cluster, self.through[host], RELAY, relayed, shape)
+            return await queries.ask(self._cluster, bytes.fromhex(host), query, question)
+        relayed = Relayed(host, cast("RelayedName", query.name), question)
+        return await queries.ask(
+            self._cluster, self.through[host], Query(RELAY.name, Relayed, query.answer), relayed
+        )
 
     async def _find_relay(self, host: str) -> bool:
         """Ask a few other hosts at once whether they reach ``host``, and choose the first that does."""
@@ -128,7 +135,7 @@ class Hosts:
 
         async def ask(third: HostId) -> None:
             with suppress(MeshdError):
-                if await queries.ask(cluster, third, RELAY, Relayed(host), bool):
+                if await queries.ask(cluster, third, Query(RELAY.name, Relayed, bool), Relayed(host)):
                     self.through.setdefault(host, third)
                     nursery.cancel_scope.cancel()
 
@@ -140,16 +147,15 @@ class Hosts:
         return host in self.through
 
 
-async def answer(cluster: Cluster, body: bytes) -> object:
+async def answer(cluster: Cluster, asked: Relayed) -> msgspec.Raw:
     """Pass a query about a path on to another member, and return its answer. Raises MeshdError."""
-    try:
-        asked = msgspec.json.decode(body, type=Relayed)
-    except msgspec.DecodeError:
-        raise BadRequest("the question is not understood") from None
     host = bytes.fromhex(asked.host)
     if not asked.name:
-        return host in cluster.members and await _closed(cluster, host) is None
-    return await queries.ask(cluster, host, asked.name, decode(bytes(asked.question)), msgspec.Raw)
+        reached = host in cluster.members and await _closed(cluster, host) is None
+        return msgspec.Raw(msgspec.json.encode(reached))
+    if asked.question is None:
+        raise BadRequest("the question is not understood")
+    return await queries.ask(cluster, host, Query(asked.name, Question, msgspec.Raw), checked(asked.question))
 
 
 async def _closed(cluster: Cluster, host: HostId) -> Silence | None:

@@ -653,12 +653,12 @@ async def ask_all(hosts: relay.Hosts, asked: evidence.Question, watch: str) -> d
     """
     asked = msgspec.structs.replace(asked, watch=watch)
     if watch:
-        await hosts.ask(evidence.BEGIN, asked, bool, required=True)
-    found = await hosts.ask(evidence.LOOK, asked, Facts, required=True)
+        await hosts.ask(evidence.BEGIN, asked, required=True)
+    found = await hosts.ask(evidence.LOOK, asked, required=True)
     if watch:
-        for host, seen in (await hosts.ask(evidence.END, asked, dict[str, Seen])).items():
+        for host, seen in (await hosts.ask(evidence.END, asked)).items():
             found[host] = msgspec.structs.replace(found[host], seen=seen)
     questions = {host: evidence.with_marks(asked, host, facts.seen) for host, facts in found.items()}
-    for host, survey in (await hosts.ask(evidence.EXAMINE, questions, Survey)).items():
+    for host, survey in (await hosts.ask(evidence.EXAMINE, questions)).items():
         found[host] = msgspec.structs.replace(found[host], survey=survey)
     return {**found, **hosts.silent}

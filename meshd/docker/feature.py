@@ -8,8 +8,7 @@ from meshd.docker.describe import may_be_dockers
 from meshd.docker.networksync import NetworkSync
 from meshd.docker.routes import ROUTES
 from meshd.feature import Feature
-from meshd.hosts import queries
-from meshd.model import Attachment, Kind
+from meshd.model import Attachment, EndpointId, Kind
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.hooks import Hooks, Job
 from meshd.state.store import Change
@@ -23,12 +22,12 @@ def _hooks(cluster: Cluster) -> Hooks:
             names.wanted.set()
         names.proxies.changed()
 
-    async def unpause(body: bytes) -> str:
-        container = names.describer.paused.get(queries.read(body, bytes))
+    async def unpause(endpoint: EndpointId) -> str:
+        container = names.describer.paused.get(endpoint)
         return paused.unpause(cluster.settings.docker, container) if container else ""
 
-    async def health_log(body: bytes) -> str:
-        container = names.describer.unhealthy.get(queries.read(body, bytes))
+    async def health_log(endpoint: EndpointId) -> str:
+        container = names.describer.unhealthy.get(endpoint)
         return paused.health_log(cluster.settings.docker, container) if container else ""
 
     on_record: dict[int, Callable[[Change], None]] = {
@@ -43,7 +42,7 @@ def _hooks(cluster: Cluster) -> Hooks:
         on_record=on_record,
         tasks=[names.run],
         jobs=jobs,
-        queries={paused.QUERY: unpause, paused.HEALTH_QUERY: health_log},
+        queries=[paused.QUERY.answered_by(unpause), paused.HEALTH_QUERY.answered_by(health_log)],
     )
 
 

@@ -19,8 +19,8 @@ from meshd.runtime.cluster import Cluster
 from meshd.runtime.tables import Tables
 from meshd.swim.members import State
 
-WAIT_S = 0.5
-RETRY_S = 0.1  # interval between requests to a host, since a datagram may be lost
+WAIT_S = 0.5  # a wait ends when no host has answered for this long
+RETRY_S = 0.1  # the requests are repeated when no host has answered for this long, since one may be lost
 LOOK_S = 0.002  # first interval for polling the local bridge port; doubles each time
 
 
@@ -47,7 +47,7 @@ class _Wait(NamedTuple):
 
     awaited: RowsTold  # the expected acknowledgement
     silent: set[HostId]  # the hosts that have not acknowledged the endpoint yet
-    over: trio.Event  # set when all hosts have acknowledged the endpoint
+    answered: trio.Semaphore  # released once for each host that acknowledges the endpoint
 
 
 class Propagation:
@@ -57,8 +57,10 @@ class Propagation:
         self._cluster = cluster
         self._waits: list[_Wait] = []
 
-    async def wait(self, endpoint: EndpointId) -> list[HostId]:
-        """Wait up to WAIT_S, and return the hosts that have not acknowledged the endpoint.
+    async def wait(self, endpoint: EndpointId, patience_s: float = WAIT_S) -> list[HostId]:
+        """Wait until all hosts have acknowledged the endpoint, or no further host does for ``patience_s``.
+
+        Returns the hosts that have not acknowledged it.
 
         On a bridge network no other host is involved. Raises Conflict for another host's endpoint, and
         KernelError.
@@ -70,16 +72,18 @@ class Propagation:
         item = cluster.store.get(Kind.ENDPOINT, endpoint)
         users = cluster.endpoints.users(cluster.endpoints[endpoint].network) if item is not None else ()
         silent = {host for host in cluster.alive() if host in users and host != cluster.me}
-        wait = _Wait(RowsTold(endpoint, item.seq if item is not None else 0), silent, trio.Event())
+        wait = _Wait(RowsTold(endpoint, item.seq if item is not None else 0), silent, trio.Semaphore(0))
         self._waits.append(wait)
         try:
-            with trio.move_on_after(WAIT_S):
-                await self._ask(item, silent)
+            await self._ask(item, silent)
+            with trio.move_on_after(patience_s) as patience:
                 await self._until_port_passes(endpoint)
                 while silent:
-                    with trio.move_on_after(RETRY_S):
-                        await wait.over.wait()
-                    await self._ask(item, silent)
+                    with trio.move_on_after(RETRY_S) as lull:
+                        await wait.answered.acquire()
+                        patience.deadline = trio.current_time() + patience_s
+                    if lull.cancelled_caught:
+                        await self._ask(item, silent)
         finally:
             self._waits.remove(wait)
         return sorted(silent)
@@ -106,10 +110,9 @@ class Propagation:
     def told(self, peer: HostId, told: RowsTold) -> None:
         """Record that a peer has programmed one of our endpoints."""
         for wait in self._waits:
-            if wait.awaited == told:
-                wait.silent.discard(peer)
-                if not wait.silent:
-                    wait.over.set()
+            if wait.awaited == told and peer in wait.silent:
+                wait.silent.remove(peer)
+                wait.answered.release()
 
     async def asked(self, peer: HostId, ask: RowsAsk) -> None:
         """Acknowledge a peer's endpoint once it is programmed here. Unknown endpoints get no answer."""

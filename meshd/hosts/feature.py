@@ -19,7 +19,7 @@ from meshd.hosts.address_checks import AddressChecks
 from meshd.hosts.checksums import Offload
 from meshd.hosts.expiry import Expiry
 from meshd.hosts.exposure import EXPOSED, exposed, secrets
-from meshd.hosts.mtuwatch import MtuWatch, narrowest
+from meshd.hosts.mtuwatch import NARROWEST, MtuWatch, narrowest
 from meshd.hosts.own_record import OwnRecord
 from meshd.hosts.ownaddress import OwnAddress
 from meshd.hosts.peers import ALONE, NAMESAKES, NoPeersWatch, check_tcp, namesakes
@@ -112,12 +112,12 @@ def _hooks(cluster: Cluster) -> Hooks:
             Job(expiry.check),
             Job(partial(mtu.look, cluster)),
         ],
-        queries={
-            "tokens": partial(invitations.list_asked, cluster),
-            "revoke-token": partial(invitations.revoke_asked, cluster),
-            "paths": partial(paths.measured, cluster),
-            "narrowest": partial(narrowest, cluster),
-        },
+        queries=[
+            invitations.LIST.answered_by(partial(invitations.issued_here, cluster)),
+            invitations.REVOKE.answered_by(partial(invitations.revoke_here, cluster)),
+            paths.QUERY.answered_by(partial(paths.measured, cluster)),
+            NARROWEST.answered_by(partial(narrowest, cluster)),
+        ],
     )
 
 

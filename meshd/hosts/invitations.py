@@ -6,6 +6,7 @@ node/gate.py decides whether a token is accepted.
 """
 
 import contextlib
+from types import NoneType
 from typing import Annotated
 
 import msgspec
@@ -18,6 +19,7 @@ from meshd.model import Item, Kind, text_first, text_id
 from meshd.node import JoinAsked
 from meshd.node.gate import NotCurrent, amended, invitation, token_id
 from meshd.runtime.cluster import Cluster
+from meshd.runtime.query import Query, Request
 from meshd.swim.members import State
 from meshd.wire.key_exchange import Answer
 from meshd.wire.keys import SECRET_BYTES, RingKey
@@ -67,6 +69,10 @@ class Tokens(msgspec.Struct, frozen=True):
 
     tokens: list[ListedToken]
     unanswered: list[str]  # hosts that did not answer, so that their tokens are missing from the list
+
+
+LIST = Query("tokens", NoneType, list[ListedToken])
+REVOKE = Query("revoke-token", str, list[ListedToken])  # the request is a token's id
 
 
 async def invite(cluster: Cluster, request: InviteRequest) -> RingKey:
@@ -121,7 +127,7 @@ async def admit(cluster: Cluster, event: JoinAsked) -> None:
 
 async def listed(cluster: Cluster) -> Tokens:
     """List the shared token, and the tokens of every host that answers."""
-    found, unanswered = await _ask_all(cluster, "tokens", None)
+    found, unanswered = await _ask_all(cluster, LIST, None)
     shared = ListedToken(_shared_id(cluster), "shared", STATES[None], "", None, None, [])
     return Tokens([shared, *sorted(found, key=lambda each: (each.created or 0, each.id))], unanswered)
 
@@ -134,9 +140,9 @@ async def revoke(cluster: Cluster, id_: str) -> ListedToken:
             "nothing was changed",
             "to invalidate this token and all others: meshctl key rotate",
         )
-    found, unanswered = await _revoke(cluster, id_), list[str]()
+    found, unanswered = await revoke_here(cluster, id_), list[str]()
     if not found:
-        found, unanswered = await _ask_all(cluster, "revoke-token", id_)
+        found, unanswered = await _ask_all(cluster, REVOKE, id_)
     if found:
         return found[0]
     if unanswered:
@@ -152,10 +158,12 @@ def _shared_id(cluster: Cluster) -> str:
     return token_id(cluster.node.gate.shared_token(cluster.node.ring.key))
 
 
-async def _ask_all(cluster: Cluster, name: str, question: object) -> tuple[list[ListedToken], list[str]]:
+async def _ask_all(
+    cluster: Cluster, query: Query[Request, list[ListedToken]], request: Request
+) -> tuple[list[ListedToken], list[str]]:
     """Query all live hosts. Return the tokens in their answers, and the members that did not answer."""
     failed = {host for host, each in cluster.members.items() if each.state == State.FAILED} - cluster.gone()
-    answers, errors = await queries.ask_all(cluster, cluster.alive(), name, question, list[ListedToken])
+    answers, errors = await queries.ask_all(cluster, cluster.alive(), query, request)
     found = [token for tokens in answers.values() for token in tokens]
     return found, sorted(map(cluster.host_name, [*failed, *errors]))
 
@@ -173,7 +181,8 @@ def _shown(cluster: Cluster, item: Item) -> ListedToken:
     )
 
 
-async def _revoke(cluster: Cluster, id_: str) -> list[ListedToken]:
+async def revoke_here(cluster: Cluster, id_: str) -> list[ListedToken]:
+    """Revoke a token and return it, if this host has issued it. Raises Unavailable (disk)."""
     async with _one_at_a_time:
         now_ms = cluster.wall_ms()
         meant = [item for item in cluster.store.live(Kind.INVITATION) if token_id(item) == id_]
@@ -184,14 +193,6 @@ async def _revoke(cluster: Cluster, id_: str) -> list[ListedToken]:
     return [_shown(cluster, item) for item in revoked]
 
 
-async def list_asked(cluster: Cluster, _: bytes) -> list[ListedToken]:
+async def issued_here(cluster: Cluster, _: None) -> list[ListedToken]:
     """Answer another host's query for the tokens that this host has issued."""
     return [_shown(cluster, item) for item in cluster.store.live(Kind.INVITATION)]
-
-
-async def revoke_asked(cluster: Cluster, body: bytes) -> list[ListedToken]:
-    """Revoke a token at another host's request."""
-    try:
-        return await _revoke(cluster, msgspec.json.decode(body, type=str))
-    except msgspec.DecodeError:
-        raise BadRequest("the query is not a token id") from None

@@ -12,11 +12,13 @@ from meshd.config import MTU_HOSTS_NAMED
 from meshd.hosts import queries
 from meshd.model import HostId
 from meshd.runtime.cluster import Cluster
+from meshd.runtime.query import Query
 from meshd.state.pathcheck import Mismatch, mismatches
 
 log = structlog.get_logger("meshd.mtu")
 
 MISMATCH = AlarmKind("mtu-mismatch")
+NARROWEST = Query("narrowest", HostId, int)  # the request is the id of the host that asks
 ASK_EVERY_S = 60.0  # while a path is too narrow, how often its other end is asked for its measurements
 MEASURED_TRIES = 140
 # How often to check whether the path MTU test is done. It takes one round trip, or seconds on a low-MTU path.
@@ -39,10 +41,10 @@ async def measure(cluster: Cluster, host: HostId, *, restart: bool = True) -> in
     return node.carries(host)
 
 
-async def narrowest(cluster: Cluster, body: bytes) -> int:
+async def narrowest(cluster: Cluster, asker: HostId) -> int:
     """Measure the path to the host that asks, and return this host's smallest path MTU, or 0 if unknown."""
     # A trace may be waiting for this path. After a restart, it would time out and report too low an MTU.
-    back = await measure(cluster, queries.read(body, bytes), restart=False)
+    back = await measure(cluster, asker, restart=False)
     return min(filter(None, (back, *(path.mtu for path in cluster.node.paths.values()))), default=0)
 
 
@@ -80,7 +82,7 @@ class MtuWatch:
             cluster.background(self._ask, cluster, narrow[:MTU_HOSTS_NAMED])
 
     async def _ask(self, cluster: Cluster, hosts: list[HostId]) -> None:
-        told, _ = await queries.ask_all(cluster, hosts, "narrowest", cluster.me, int)
+        told, _ = await queries.ask_all(cluster, hosts, NARROWEST, cluster.me)
         self._elsewhere = min(filter(None, told.values()), default=0)
         self.look(cluster)
 

@@ -1,6 +1,7 @@
 """Collects the round-trip time and MTU between all pairs of hosts. Each host measures its outgoing paths."""
 
 from collections.abc import Sequence
+from types import NoneType
 
 import msgspec
 import trio
@@ -9,6 +10,7 @@ from meshd.hosts import queries
 from meshd.model import HostId, text_id
 from meshd.monitor.prober import Prober, transport
 from meshd.runtime.cluster import Cluster
+from meshd.runtime.query import Query
 
 
 class Measured(msgspec.Struct, frozen=True, array_like=True):
@@ -50,7 +52,10 @@ class Paths(msgspec.Struct, frozen=True):
     broken: list[BrokenPath]
 
 
-async def measured(cluster: Cluster, _: bytes) -> dict[str, Measured]:
+QUERY = Query("paths", NoneType, dict[str, Measured])
+
+
+async def measured(cluster: Cluster, _: None) -> dict[str, Measured]:
     """Return this host's measurements of the path to each live peer, in answer to a query."""
     found, outages = {}, cluster.part(Prober).outages()
     for host in cluster.alive():
@@ -65,7 +70,7 @@ async def measured(cluster: Cluster, _: bytes) -> dict[str, Measured]:
 
 async def between(cluster: Cluster, hosts: Sequence[HostId]) -> Paths:
     """Collect the measurements of the paths between every two of ``hosts``."""
-    told, _ = await queries.ask_all(cluster, hosts, "paths", None, dict[str, Measured])
+    told, _ = await queries.ask_all(cluster, hosts, QUERY, None)
     ids = [*map(text_id, hosts)]
     rows, flaws = [], []
     broken: list[BrokenPath] = []

@@ -1,71 +1,80 @@
-"""Lets an operator on one host query another's daemon: `doctor --host`, `trace`, `report --all`.
+"""Sends queries (runtime/query.py) to one host or to many, and answers those of other hosts.
 
 Except for `token revoke` and `endpoint drain`, queries change nothing. They use the encrypted streams between
 members, so any user who may read one host's API can read every host's.
+
+A query waits for a free stream, and its timeout starts when it has one. So a larger cluster makes a command
+take longer, but does not make it fail.
 """
 
-from collections.abc import Iterable
-from typing import TypeVar
+from collections.abc import Awaitable, Callable, Iterable
+from typing import Generic, NamedTuple, TypeVar
 
 import msgspec
 import trio
 
-from meshd.errors import BadRequest, MeshdError, Unavailable
-from meshd.messages import QUERY_MAX_BYTES, Query, Reply
+from meshd import messages
+from meshd.errors import MeshdError, Unavailable
+from meshd.messages import QUERY_MAX_BYTES, Reply
 from meshd.model import HostId
 from meshd.runtime.cluster import Cluster
+from meshd.runtime.query import Answer, Query, Request
 from meshd.runtime.streams import FAILURES
 
-T = TypeVar("T")
+K = TypeVar("K")
 
-ANSWERED_WITHIN_S = 10.0
+# The queries that one command has open. This is a fraction of the daemon's limit (Locks.query_streams),
+# because the daemon may need to send queries in order to answer one.
+QUERIES_AT_ONCE = 32
+TRANSIT_S = 1.0  # added to a query's timeout, so that the other host can report its own timeout
 
 
 class Unanswered(Unavailable):
     """A host sent no reply to a query."""
 
 
+class Results(NamedTuple, Generic[K, Answer]):
+    """The outcome of many queries. Each host, or other key, is in exactly one of the two mappings."""
+
+    answers: dict[K, Answer]
+    errors: dict[K, str]  # why there is no answer
+
+
 async def answer(cluster: Cluster, name: str, body: bytes) -> list[Reply]:
     """Answer another host's query."""
-    answerer = cluster.hooks.queries.get(name)
-    if answerer is None:
+    if name not in cluster.hooks.queries:
         return [
             Reply(b"", f"its meshd version does not support the query {name[:32]!r}: upgrade meshd there")
         ]
+    query, function = cluster.hooks.queries[name]
     try:
-        with trio.fail_after(ANSWERED_WITHIN_S):
-            found = msgspec.json.encode(await answerer(body))
+        request = msgspec.json.decode(body, type=query.request)
+    except ValueError as error:  # includes msgspec's decoding errors
+        return [Reply(b"", f"its meshd version does not understand the query: {error}"[:500])]
+    try:
+        with trio.fail_after(query.timeout_s):
+            found = msgspec.json.encode(await function(request))
     except MeshdError as error:
         return [Reply(b"", error.what[:500])]
     except trio.TooSlowError:
-        return [Reply(b"", f"the query timed out after {ANSWERED_WITHIN_S:g} s")]
+        return [Reply(b"", f"the query timed out after {query.timeout_s:g} s")]
     ends = range(QUERY_MAX_BYTES, len(found) + QUERY_MAX_BYTES, QUERY_MAX_BYTES)
     return [Reply(found[end - QUERY_MAX_BYTES : end], more=end < len(found)) for end in ends]
 
 
-def read(body: bytes, shape: type[T]) -> T:
-    """Decode a query's JSON. Raises BadRequest."""
-    try:
-        return msgspec.json.decode(body, type=shape)
-    except msgspec.DecodeError as error:
-        raise BadRequest(f"its meshd version does not understand the query: {error}") from None
-
-
-async def ask(cluster: Cluster, host: HostId, name: str, question: object, shape: type[T]) -> T:
-    """Send the query ``name`` to ``host``, which may be this host, and decode the answer as ``shape``.
-
-    Raises Unavailable, with the reason, if the query fails.
-    """
-    body = msgspec.json.encode(question)
+async def ask(cluster: Cluster, host: HostId, query: Query[Request, Answer], request: Request) -> Answer:
+    """Send a query to ``host``, which may be this host. Raises Unavailable, with the reason, if it fails."""
+    body = msgspec.json.encode(request)
     address, called = cluster.node.address_of(host), cluster.host_name(host)
     if host == cluster.me:
-        replies = await answer(cluster, name, body)
+        replies = await answer(cluster, query.name, body)
     elif address is None:
         raise Unavailable(f"the address of host {called} is not known")
     else:
         try:
-            with trio.fail_after(ANSWERED_WITHIN_S + 1):
-                replies = await cluster.streams.query(host, address, Query(name, body))
+            async with cluster.locks.query_streams:
+                with trio.fail_after(query.timeout_s + TRANSIT_S):
+                    replies = await cluster.streams.query(host, address, messages.Query(query.name, body))
         except FAILURES:
             raise Unanswered(
                 f"host {called} does not answer at {address} over TCP: the network may block or lose "
@@ -74,25 +83,42 @@ async def ask(cluster: Cluster, host: HostId, name: str, question: object, shape
     if error := replies[-1].error:
         raise Unavailable(f"host {called}: {error}")
     try:
-        return msgspec.json.decode(b"".join(reply.body for reply in replies), type=shape)
+        return msgspec.json.decode(b"".join(reply.body for reply in replies), type=query.answer)
     except msgspec.DecodeError as error:
         raise Unavailable(f"host {called} sent a reply that this host cannot decode: {error}") from None
 
 
 async def ask_all(
-    cluster: Cluster, hosts: Iterable[HostId], name: str, question: object, shape: type[T]
-) -> tuple[dict[HostId, T], dict[HostId, str]]:
-    """Query hosts concurrently. Return the answers, and for each host without an answer, the reason."""
-    answers: dict[HostId, T] = {}
-    errors: dict[HostId, str] = {}
+    cluster: Cluster, hosts: Iterable[HostId], query: Query[Request, Answer], request: Request
+) -> Results[HostId, Answer]:
+    """Send the same query to all ``hosts``."""
+    return await gather(hosts, lambda host: ask(cluster, host, query, request))
 
-    async def ask_one(host: HostId) -> None:
-        try:
-            answers[host] = await ask(cluster, host, name, question, shape)
-        except MeshdError as error:
-            errors[host] = error.what
+
+async def ask_live(
+    cluster: Cluster, hosts: Iterable[HostId], query: Query[Request, Answer], request: Request
+) -> Results[HostId, Answer]:
+    """Like ``ask_all``, but give hosts that are known to be down an error instead of waiting for them."""
+    wanted, alive = set(hosts), set(cluster.alive())
+    answers, errors = await ask_all(cluster, wanted & alive, query, request)
+    down = {host: f"host {cluster.host_name(host)} is down" for host in wanted - alive}
+    return Results(answers, errors | down)
+
+
+async def gather(keys: Iterable[K], ask_one: Callable[[K], Awaitable[Answer]]) -> Results[K, Answer]:
+    """Call ``ask_one`` for each key, QUERIES_AT_ONCE at a time. Use it if the requests differ."""
+    results: Results[K, Answer] = Results({}, {})
+    wanted = [*keys]
+    queue = iter(wanted)
+
+    async def work() -> None:
+        for key in queue:
+            try:
+                results.answers[key] = await ask_one(key)
+            except MeshdError as error:
+                results.errors[key] = error.what
 
     async with trio.open_nursery() as nursery:
-        for host in hosts:
-            nursery.start_soon(ask_one, host)
-    return answers, errors
+        for _ in wanted[:QUERIES_AT_ONCE]:
+            nursery.start_soon(work)
+    return results

@@ -23,7 +23,7 @@ def _hooks(cluster: Cluster) -> Hooks:
         on_message={PathAsk: partial(cluster.background, prober.answer), PathAnswer: prober.answered},
         tasks=[prober.run],
         rulesets=[prober.ruleset],
-        queries={QUERY: prober.answer_query},
+        queries=[QUERY.answered_by(prober.answer_query)],
     )
 
 

@@ -10,28 +10,30 @@ import contextlib
 import itertools
 from collections import Counter, defaultdict
 from collections.abc import Callable
-from typing import NamedTuple
+from typing import NamedTuple, cast
 
 import msgspec
 import trio
 
-from meshd import shell
+from meshd import messages, shell
 from meshd.alarms import AlarmKind
 from meshd.config import PEERS_NAMED_MAX
-from meshd.errors import BadRequest, KernelError
-from meshd.messages import PathAnswer, PathAsk, Query
+from meshd.errors import KernelError
+from meshd.messages import PathAnswer, PathAsk
 from meshd.model import Address, HostId, NetworkId, text_first, text_ip
 from meshd.monitor import frames
 from meshd.monitor.schedule import Path, Schedule
 from meshd.plan import tunnel
 from meshd.runtime import wakeups
 from meshd.runtime.cluster import Cluster
+from meshd.runtime.query import Query
 from meshd.runtime.streams import FAILURES
 from meshd.state.networks.encrypted import is_encrypted
 from meshd.swim.events import LinkCut
 
 CAPABILITY = "probes"
-QUERY = "probe-arrived"  # replaces PathAsk between hosts that can gossip only over TCP
+# Replaces PathAsk between hosts that can gossip only over TCP.
+QUERY = Query("probe-arrived", tuple[HostId, PathAsk], cast("type[bool | None]", bool | None))
 ROUND_S = 3.0  # the interval between rounds of path tests; each round tests one peer, so 15 peers take 45 s
 NEW_AFTER_S = 1.0  # delay before a new path's first test, so that both hosts can program their kernels
 ATTEMPTS, ATTEMPT_S = 4, 1.0
@@ -168,10 +170,10 @@ class Prober:
         if member is None or not member.degraded:
             cluster.send(peer, [ask])
             return
-        query = Query(QUERY, msgspec.json.encode((cluster.me, ask)))
+        query = messages.Query(QUERY.name, msgspec.json.encode((cluster.me, ask)))
         with contextlib.suppress(*FAILURES, msgspec.DecodeError):
             reply, *_ = await cluster.streams.query(peer, member.address, query)
-            if (arrived := msgspec.json.decode(reply.body, type=bool | None)) is not None:
+            if (arrived := msgspec.json.decode(reply.body, type=QUERY.answer)) is not None:
                 self.answered(peer, PathAnswer(ask.nonce, arrived))
 
     def _send(self, path: Path, network: NetworkId, nonce: bytes, count: int) -> str:
@@ -207,13 +209,9 @@ class Prober:
         if (arrived := await self._has_arrived(peer, ask)) is not None:
             self._cluster.send(peer, [PathAnswer(ask.nonce, arrived)])
 
-    async def answer_query(self, body: bytes) -> bool | None:
-        """Answer the same question over TCP. Raises BadRequest."""
-        try:
-            peer, ask = msgspec.json.decode(body, type=tuple[bytes, PathAsk])
-        except msgspec.DecodeError as error:
-            raise BadRequest(f"its meshd version does not understand the query: {error}") from None
-        return await self._has_arrived(peer, ask)
+    async def answer_query(self, request: tuple[HostId, PathAsk]) -> bool | None:
+        """Answer the same question over TCP."""
+        return await self._has_arrived(*request)
 
     async def _has_arrived(self, peer: HostId, ask: PathAsk) -> bool | None:
         """Look up and record whether a peer's probe has arrived. Return None if this host cannot tell."""

@@ -2,11 +2,12 @@
 
 import time
 from collections.abc import Hashable, Iterator, Sequence
-from typing import Literal
+from typing import Literal, cast
 
 import msgspec
 import trio
 
+from meshd.hosts import queries
 from meshd.model import NetworkId, text_ip
 from meshd.policy import propagation, requests
 from meshd.policy.flowends import FlowEnds
@@ -17,9 +18,9 @@ from meshd.policy.records import Policies
 from meshd.policy.selectors import OUTSIDE, Ports
 from meshd.policy.suggest import Suggester
 from meshd.runtime.cluster import Cluster
+from meshd.runtime.query import Query
 from meshd.state.labels import Labels
 
-QUERY = "policy-denied"
 # If more outside addresses than this are denied on one port, meshd also offers one rule for `outside`.
 CALLERS_MAX = 3
 
@@ -62,6 +63,10 @@ class Denials(msgspec.Struct, frozen=True):
     warnings: list[str]
 
 
+# The request is a network's id, or None for all networks.
+QUERY = Query("policy-denied", cast("type[NetworkId | None]", NetworkId | None), Denials)
+
+
 async def collect(cluster: Cluster, network: NetworkId | None) -> Denials:
     """Collect the denied flows of ``network``, or of all isolated networks.
 
@@ -72,11 +77,11 @@ async def collect(cluster: Cluster, network: NetworkId | None) -> Denials:
     hosts = propagation.policy_hosts(cluster) if isolated else set()
     if network is not None and cluster.networks[network].driver == "bridge":
         hosts &= {cluster.me}
-    answers = await propagation.ask_each(cluster, hosts, QUERY, network, Denials)
+    answers, silent = await queries.ask_live(cluster, hosts, QUERY, network)
     flows = [flow for each in answers.values() for flow in each.flows]
     warnings = sorted(warning for each in answers.values() for warning in each.warnings)
-    if silent := hosts - answers.keys():
-        warnings.append(f"no answer from {propagation.named(cluster, silent)}, so the list may be incomplete")
+    if silent:
+        warnings.append(f"no answer from {cluster.host_names(silent)}, so the list may be incomplete")
     return Denials(sorted(flows, key=_rank), warnings)
 
 
@@ -84,9 +89,9 @@ def _rank(flow: DeniedFlow) -> tuple[object, ...]:
     return -flow.packets, flow.network, flow.source, flow.destination, flow.port, flow.direction, flow.host
 
 
-async def answer(cluster: Cluster, body: bytes) -> Denials:
+async def answer(cluster: Cluster, wanted: NetworkId | None) -> Denials:
     """Report this host's denied flows, except those that the policy allows by now."""
-    wanted, recorder = msgspec.json.decode(body, type=bytes | None), cluster.part(Recorder)
+    recorder = cluster.part(Recorder)
     await recorder.read()
     async with recorder.lock:
         kept, gaps = [*recorder.history.flows.items(), *recorder.waiting], dict(recorder.history.gaps)

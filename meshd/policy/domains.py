@@ -9,7 +9,6 @@ import contextlib
 from collections.abc import Callable, Iterable, Set
 from pathlib import Path
 
-import msgspec
 import structlog
 import trio
 
@@ -26,11 +25,12 @@ from meshd.policy.peers import Role, address_peer
 from meshd.policy.records import Policies, Update
 from meshd.policy.selectors import Form, domain_patterns
 from meshd.runtime.cluster import Cluster
+from meshd.runtime.query import Query
 
 log = structlog.get_logger("meshd.policy")
 
-QUERY = "policy-lookups"
-Answer = list[tuple[bytes, tuple[str, ...]]]  # to that query: endpoints' addresses, each with its names
+Answer = list[tuple[bytes, tuple[str, ...]]]  # endpoints' addresses, each with the names that it resolved
+QUERY = Query("policy-lookups", tuple[NetworkId, bytes], Answer)  # asks about a network and an address
 PRUNE_S = 60.0  # how often lapsed answers are compared with the open connections
 # Before a full table forgets an answer, the open connections are read again if they are older than this.
 CONNECTIONS_FRESH_S = 5.0
@@ -71,9 +71,9 @@ class DomainRules:
         """Return the names by which a local endpoint may now open connections to an address."""
         return self.lookups[id_][ip].current if id_ in self.lookups else ()
 
-    async def answer(self, body: bytes) -> Answer:
+    async def answer(self, request: tuple[NetworkId, bytes]) -> Answer:
         """Tell another host which local addresses of a network have resolved names to an outside address."""
-        network, ip = msgspec.json.decode(body, type=tuple[bytes, bytes])
+        network, ip = request
         endpoints = self._cluster.endpoints
         found = ((id_, self.names(id_, ip)) for id_ in endpoints.at(network, self._cluster.me))
         return [(own, names) for id_, names in found if names for own in endpoints[id_].ips]

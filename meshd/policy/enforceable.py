@@ -1,21 +1,21 @@
 """Refuses a new isolation that could not be enforced, and raises alarms if an existing one can be evaded."""
 
-import msgspec
-
 from meshd import shell
 from meshd.alarms import AlarmKind
 from meshd.errors import Conflict
+from meshd.hosts import queries
 from meshd.model import EndpointId, Kind, Network, NetworkId, text_first, text_id
-from meshd.policy import propagation, requests
+from meshd.policy import requests
 from meshd.policy.propagation import CAPABILITY
 from meshd.policy.records import Policies
 from meshd.policy.requests import POSES
 from meshd.runtime.cluster import Cluster
+from meshd.runtime.query import Query
 from meshd.runtime.tables import Tables
 from meshd.state import capabilities
 from meshd.state.networks.allowed import FORWARDING
 
-QUERY = "policy-forwarders"
+QUERY = Query("policy-forwarders", NetworkId, list[str])
 NAMED_MAX = 5
 
 OLD_MEMBER = AlarmKind("policy-old-version", check="policy", fatal=True)
@@ -29,7 +29,7 @@ async def check_isolation(cluster: Cluster, network_id: NetworkId, network: Netw
     if network.driver != "bridge":
         capabilities.require(CAPABILITY, cluster.members.values(), cluster.gone(), action)
     hosts = cluster.endpoints.hosts_on(network_id) & cluster.members.keys()
-    answers = await propagation.ask_each(cluster, hosts, QUERY, network_id, list[str])
+    answers, _ = await queries.ask_live(cluster, hosts, QUERY, network_id)
     found = sorted(f"{name} on {cluster.host_name(host)}" for host in answers for name in answers[host])
     if found:
         raise Conflict(
@@ -40,9 +40,9 @@ async def check_isolation(cluster: Cluster, network_id: NetworkId, network: Netw
         )
 
 
-async def answer(tables: Tables, body: bytes) -> list[str]:
+async def answer(tables: Tables, network: NetworkId) -> list[str]:
     """Tell another host which local endpoints of a network could evade policy (--allow forwarding)."""
-    return [tables.endpoints[id_].name for id_ in _forwarders(tables, msgspec.json.decode(body, type=bytes))]
+    return [tables.endpoints[id_].name for id_ in _forwarders(tables, network)]
 
 
 def _forwarders(tables: Tables, network: NetworkId) -> list[EndpointId]:
@@ -59,7 +59,7 @@ def update_alarms(cluster: Cluster, policies: Policies) -> None:
     old = capabilities.lacking(CAPABILITY, cluster.members.values(), cluster.gone()) if shared else []
     alarm = OLD_MEMBER(
         f"the policy of {text_first(shared, NAMED_MAX)} is not enforced on "
-        f"{propagation.named(cluster, (member.id for member in old))}, whose version of meshd has no policy",
+        f"{cluster.host_names(member.id for member in old)}, whose version of meshd has no policy",
         "upgrade meshd there",
     )
     cluster.alarms.update(OLD_MEMBER, alarm if old else None)

@@ -55,11 +55,11 @@ def _hooks(cluster: Cluster) -> Hooks:
             Job(partial(barrier.update_alarm, cluster)),
             Job(recorder.read),
         ],
-        queries={
-            propagation.QUERY: partial(propagation.answer, cluster, programmed),
-            enforceable.QUERY: partial(enforceable.answer, cluster),
-            denied.QUERY: partial(denied.answer, cluster),
-        },
+        queries=[
+            propagation.QUERY.answered_by(partial(propagation.answer, cluster, programmed)),
+            enforceable.QUERY.answered_by(partial(enforceable.answer, cluster)),
+            denied.QUERY.answered_by(partial(denied.answer, cluster)),
+        ],
     )
 
 

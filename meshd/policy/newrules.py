@@ -4,7 +4,6 @@ from collections.abc import Iterable
 
 from meshd.alarms import AlarmKind
 from meshd.model import Kind, Network, Rule, text_first
-from meshd.policy import propagation
 from meshd.policy.records import Policies
 from meshd.policy.rules import Permit, expand
 from meshd.policy.selectors import ICMP, TCP, UDP, Form
@@ -39,7 +38,7 @@ def update_alarm(cluster: Cluster, policies: Policies) -> None:
     )
     alarm = OLD_MEMBER(
         f"the rules of {text_first(affected, NAMED_MAX)} for domains, the internet or SCTP allow nothing on "
-        f"{propagation.named(cluster, (member.id for member in old))}, whose meshd is too old for them",
+        f"{cluster.host_names(member.id for member in old)}, whose meshd is too old for them",
         "upgrade meshd there",
     )
     cluster.alarms.update(OLD_MEMBER, alarm if affected else None)

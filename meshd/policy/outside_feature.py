@@ -35,7 +35,7 @@ def _hooks(cluster: Cluster) -> Hooks:
             Job(rules.prune, needs_sync=True, every_s=domains.PRUNE_S),
             Job(lambda: newrules.update_alarm(cluster, cluster.part(Policies))),
         ],
-        queries={domains.QUERY: rules.answer},
+        queries=[domains.QUERY.answered_by(rules.answer)],
     )
 
 

@@ -1,54 +1,27 @@
 """Waits until the other hosts enforce a change, so that a command returns only when its effect is real."""
 
-from collections.abc import Awaitable, Callable, Iterable, Sequence
-from contextlib import suppress
-from typing import TypeVar
+from collections.abc import Awaitable, Callable, Sequence
 
-import msgspec
 import trio
 
 from meshd.errors import Unavailable
 from meshd.hosts import queries
-from meshd.model import FIRST_LOCAL_KIND, HostId, Item, Key, text_first
+from meshd.model import FIRST_LOCAL_KIND, HostId, Item, Key
 from meshd.runtime.cluster import Cluster
+from meshd.runtime.query import Query
 from meshd.runtime.tables import Tables
 from meshd.state import capabilities
-from meshd.swim.members import State
-
-T = TypeVar("T")
 
 CAPABILITY = "policy"
-QUERY = "policy-has"
 # How long a host that is asked to confirm a change waits for the records. This is enough time for
 # anti-entropy to replace a lost gossip datagram.
 ARRIVES_S = 4.0
-ANSWERS_S = ARRIVES_S + 1
 POLL_FIRST_S, POLL_LAST_S = 0.002, 0.1
-HOSTS_AT_ONCE = 64
 # Records per commit. Signing this many takes 30 ms, and one query to another host can list them all.
 RECORDS_AT_ONCE = 250
-HOSTS_NAMED = 5
 
 _Stamps = list[tuple[int, bytes, int, int]]  # per record: kind, id, version.incarnation, version.counter
-
-
-async def ask_each(
-    cluster: Cluster, hosts: Iterable[HostId], name: str, question: object, shape: type[T]
-) -> dict[HostId, T]:
-    """Send the query ``name`` to all live ``hosts`` concurrently. Return the answers that came in time."""
-    answers: dict[HostId, T] = {}
-    limiter = trio.CapacityLimiter(HOSTS_AT_ONCE)
-
-    async def one(host: HostId) -> None:
-        async with limiter:
-            with suppress(Unavailable), trio.move_on_after(ANSWERS_S):  # callers report hosts that time out
-                answers[host] = await queries.ask(cluster, host, name, question, shape)
-
-    async with trio.open_nursery() as nursery:
-        for host in hosts:
-            if host == cluster.me or cluster.members[host].state is State.ALIVE:
-                nursery.start_soon(one, host)
-    return answers
+QUERY = Query("policy-has", _Stamps, str)
 
 
 def policy_hosts(tables: Tables) -> set[HostId]:
@@ -56,11 +29,6 @@ def policy_hosts(tables: Tables) -> set[HostId]:
     gone = tables.gone()
     old = capabilities.lacking(CAPABILITY, tables.members.values(), gone)
     return (tables.members.keys() - gone - {member.id for member in old}) | {tables.me}
-
-
-def named(tables: Tables, hosts: Iterable[HostId]) -> str:
-    """List hosts by name, for a message."""
-    return text_first(sorted(map(tables.host_name, hosts)), HOSTS_NAMED)
 
 
 class Rollout:
@@ -85,32 +53,35 @@ class Rollout:
         cluster = self._cluster
         stamps = [(item.kind, item.id, *item.version[:2]) for item in items if item.kind < FIRST_LOCAL_KIND]
         hosts = (policy_hosts(cluster) if stamps else {cluster.me}) - self._silent
-        answers = await ask_each(cluster, hosts, QUERY, stamps, str)
-        self._silent |= hosts - answers.keys()
+        answers, errors = await queries.ask_live(cluster, hosts, QUERY, stamps)
+        self._silent |= errors.keys()
         self._errors |= answers
 
     def warnings(self) -> list[str]:
         """Describe the hosts on which the changes may not be in force."""
         cluster = self._cluster
+        by_error: dict[str, list[HostId]] = {}
+        for host, error in self._errors.items():
+            if error:
+                by_error.setdefault(error, []).append(host)
         found = [
-            f"the change is not in force on {cluster.host_name(host)}: {error}"
-            for host, error in self._errors.items()
-            if error
+            f"the change is not in force on {cluster.host_names(hosts)}: {error}"
+            for error, hosts in by_error.items()
         ]
         if self._silent:
             found.append(
-                f"no confirmation from {named(cluster, self._silent)}: until a host receives the change, "
+                f"no confirmation from {cluster.host_names(self._silent)}: until a host receives the change, "
                 "it enforces the previous policy"
             )
         return found
 
 
-async def answer(tables: Tables, programmed: Callable[[], Awaitable[str]], body: bytes) -> str:
+async def answer(tables: Tables, programmed: Callable[[], Awaitable[str]], stamps: _Stamps) -> str:
     """Confirm a policy change to the host that made it: wait until this host enforces the listed records.
 
     Returns the kernel's error message, or "" on success. Raises Unavailable if the records do not arrive.
     """
-    missing, pause = msgspec.json.decode(body, type=_Stamps), POLL_FIRST_S
+    missing, pause = stamps, POLL_FIRST_S
     deadline = trio.current_time() + ARRIVES_S
     while missing := [stamp for stamp in missing if not _has(tables, *stamp)]:
         if trio.current_time() > deadline:

@@ -8,10 +8,11 @@ import msgspec
 
 from meshd.dns.server import Resolver
 from meshd.errors import Conflict, NotFound, Unavailable
+from meshd.hosts import queries
 from meshd.model import Endpoint, Isolation, NetworkId, Rule
 from meshd.networks import networks
 from meshd.plan.firewall import isolates_ports
-from meshd.policy import domains, propagation, requests, spelling
+from meshd.policy import domains, requests, spelling
 from meshd.policy.decide import Policy
 from meshd.policy.examine import Outcome, Party, Scene, explain, imagined_note, short_id
 from meshd.policy.newrules import CAPABILITY
@@ -84,10 +85,10 @@ async def _resolved(
     hosts = {
         each for each in hosts if each == cluster.me or CAPABILITY in cluster.members[each].facts.features
     }
-    answers = await propagation.ask_each(cluster, hosts, domains.QUERY, (network, ip), domains.Answer)
-    if silent := hosts - answers.keys():
+    answers, silent = await queries.ask_live(cluster, hosts, domains.QUERY, (network, ip))
+    if silent:
         raise Unavailable(
-            f"the verdict depends on DNS lookups, and {propagation.named(cluster, silent)} did not answer",
+            f"the verdict depends on DNS lookups, and {cluster.host_names(silent)} did not answer",
             "try again, or test the name instead of the address, as domain:NAME",
         )
     return {(own, ip): names for answer in answers.values() for own, names in answer}

@@ -10,6 +10,7 @@ import msgspec
 from meshd.model import HostId
 from meshd.node import Received
 from meshd.plan.rulesets import Ruleset
+from meshd.runtime.query import Handler
 from meshd.state.store import Change
 
 K = TypeVar("K")
@@ -80,11 +81,8 @@ class Hooks:
     """The feature's nftables tables, which the reconciler keeps in the kernel."""
     checks: Sequence[Callable[[], Iterable[Finding]]] = ()
     """Checks that `meshctl doctor` runs. An alarm needs no check, because doctor lists all active alarms."""
-    queries: Mapping[str, Callable[[bytes], Awaitable[object]]] = field(default_factory=dict)
-    """Maps a query's name to the function that answers it for another host (hosts/queries.py).
-
-    The function receives the query's JSON body, and may raise MeshdError.
-    """
+    queries: Sequence[Handler] = ()
+    """The queries that the feature answers for other hosts, each from ``Query.answered_by`` (query.py)."""
 
 
 class Registry:
@@ -100,7 +98,7 @@ class Registry:
         self.on_leave: list[Callable[[], Awaitable[None]]] = []
         self.jobs: list[Job] = []
         self.checks: list[Callable[[], Iterable[Finding]]] = []
-        self.queries: dict[str, Callable[[bytes], Awaitable[object]]] = {}
+        self.queries: dict[str, Handler] = {}
 
     def add(self, hooks: Hooks) -> None:
         """Register one feature."""
@@ -113,7 +111,7 @@ class Registry:
         self.on_leave += hooks.on_leave
         self.jobs += hooks.jobs
         self.checks += hooks.checks
-        self.queries |= hooks.queries
+        self.queries |= {handler.query.name: handler for handler in hooks.queries}
 
     def part(self, form: type[T]) -> T:
         """Return the object of this class that a feature has registered."""

@@ -16,6 +16,8 @@ from meshd.model import ContainerRef, EndpointId, NetworkId
 from meshd.plan.publish import PortIndex
 from meshd.state.addresses.singles import Allotted
 
+QUERY_STREAMS = 128
+
 
 class Reserved(msgspec.Struct, frozen=True):
     """Addresses reserved for an endpoint that a container runtime will create (endpoints/reserved.py)."""
@@ -68,6 +70,8 @@ class Locks:
         # Serialises a container runtime's calls for one endpoint (key: Attachment.owner). If the runtime
         # gives up on a call, the daemon still finishes it, and the runtime's next call must see the result.
         self.call = KeyedLock()
+        # Limits the streams that queries have open. Probes and syncs have their own (streams.py).
+        self.query_streams = trio.CapacityLimiter(QUERY_STREAMS)
         # Serialises operations on one container interface, identified by its namespace and name.
         self.place = KeyedLock()
         # Serialises changes to an endpoint's device, so that a reattach waits until the old device is

@@ -10,7 +10,7 @@ sync opened by the host with the lower id continues.
 
 from collections import Counter, deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
-from contextlib import asynccontextmanager, contextmanager, suppress
+from contextlib import ExitStack, asynccontextmanager, contextmanager, suppress
 from ipaddress import ip_address
 
 import structlog
@@ -32,12 +32,14 @@ STREAM_CONNECT_S = 3.0  # timeout for connecting, for the handshake, and for a w
 REPLIES_MAX = 1000  # the most Reply messages accepted for one query, 60 MB in total
 # A sync yields to the event loop after this many records. Processing them, with all effects, takes 3 ms.
 ITEMS_AT_ONCE = 64
-# The limit on concurrent outgoing TCP streams. Further syncs and fetches fail, and anti-entropy retries
-# later.
+# The limit on concurrent outgoing syncs, fetches and probes. Further ones fail, and anti-entropy retries
+# later. Queries do not count, because their callers queue them (hosts/queries.py).
 STREAMS_OUTBOUND = 64
-# The limit on concurrent incoming TCP streams. Further connections are refused, and anti-entropy retries
-# later.
+# The limit on concurrent incoming TCP streams. Further connections are refused, and their peers retry.
 STREAMS_INBOUND = 64
+# Queries can take seconds to answer. So this many do not count as incoming streams, and further ones wait.
+QUERIES_INBOUND = 128
+REFUSED_PAUSES_S = (0.05, 0.1, 0.2, 0.4, 0.8)  # the pauses between a query's attempts to get a stream
 
 Answerer = Callable[[str, bytes], Awaitable[Sequence[Reply]]]
 """A function that answers another host's query, given the query's name and body. It must not raise."""
@@ -48,6 +50,14 @@ ChannelMaker = Callable[[HostId | None], Channel]
 
 FAILURES = (WireError, trio.BrokenResourceError, trio.TooSlowError, trio.WouldBlock, OSError)
 """The exceptions of a stream that fails for reasons outside this host."""
+
+
+class _ClosedError(WireError):
+    """The peer closed a stream without the end marker."""
+
+
+class _RefusedError(WireError):
+    """The peer closed a stream during the handshake, as it does when it has too many."""
 
 
 class Streams:
@@ -63,6 +73,7 @@ class Streams:
         self._answer_query = answer
         self._accepting = trio.CancelScope()
         self._inbound = trio.CapacityLimiter(STREAMS_INBOUND)
+        self._answering = trio.CapacityLimiter(QUERIES_INBOUND)
         self._outbound = trio.CapacityLimiter(STREAMS_OUTBOUND)
         self._opened: set[HostId] = set()  # the peers with which a sync started by this host is running
         self._answered: Counter[HostId] = Counter()  # the number of running syncs that each peer opened
@@ -110,17 +121,16 @@ class Streams:
             await stream.aclose()
             return
         try:
-            with self._droppable():
+            with ExitStack() as slot, self._droppable():
+                slot.callback(self._inbound.release)
                 async with stream:
                     conversation = Conversation(stream, self._make(None))
                     await conversation.establish()
-                    await self._answer(conversation)
+                    await self._answer(conversation, release_slot=slot.close)
         except FAILURES as error:
             self._node.counters[f"stream: {getattr(error, 'reason', type(error).__name__)}"] += 1
-        finally:
-            self._inbound.release()
 
-    async def _answer(self, conversation: "Conversation") -> None:
+    async def _answer(self, conversation: "Conversation", release_slot: Callable[[], None]) -> None:
         async for message in conversation:
             match message:
                 case Want():
@@ -131,7 +141,9 @@ class Streams:
                 case StreamPing():
                     await conversation.send([StreamPong(message.nonce, conversation.source)])
                 case Query():
-                    await conversation.send(await self._answer_query(message.name, message.body))
+                    async with self._answering:
+                        release_slot()
+                        await conversation.send(await self._answer_query(message.name, message.body))
                 case SyncOpen():
                     await self._answer_sync(conversation, message)
                 case Done():
@@ -240,8 +252,15 @@ class Streams:
 
         Raises one of FAILURES. A peer whose version does not support queries never answers.
         """
+        for pause_s in REFUSED_PAUSES_S:
+            with suppress(_RefusedError):  # the query has not been sent, so it is safe to repeat
+                return await self._query(peer, address, query)
+            await trio.sleep(pause_s)
+        return await self._query(peer, address, query)
+
+    async def _query(self, peer: HostId, address: Address, query: Query) -> list[Reply]:
         parts: list[Reply] = []
-        async with self._open(peer, address) as conversation:
+        async with self._authenticated(peer, address) as conversation:
             await conversation.send([query])
             async for message in conversation:
                 if not isinstance(message, Reply):
@@ -255,17 +274,26 @@ class Streams:
 
     @asynccontextmanager
     async def _open(self, peer: HostId, address: Address) -> AsyncIterator["Conversation"]:
-        """Open a stream on which ``peer`` has authenticated."""
+        """Open one of the STREAMS_OUTBOUND streams. Raises trio.WouldBlock if none is free."""
         self._outbound.acquire_nowait()
         try:
-            stream = await self._connect(peer, address)
-            with self._droppable():
-                async with stream:
-                    conversation = Conversation(stream, self._make(peer))
-                    await conversation.establish()
-                    yield conversation
+            async with self._authenticated(peer, address) as conversation:
+                yield conversation
         finally:
             self._outbound.release()
+
+    @asynccontextmanager
+    async def _authenticated(self, peer: HostId, address: Address) -> AsyncIterator["Conversation"]:
+        """Open a stream on which ``peer`` has authenticated."""
+        stream = await self._connect(peer, address)
+        with self._droppable():
+            async with stream:
+                conversation = Conversation(stream, self._make(peer))
+                try:
+                    await conversation.establish()
+                except (_ClosedError, trio.BrokenResourceError):
+                    raise _RefusedError("cut-short") from None
+                yield conversation
 
     async def _connect(self, peer: HostId, address: Address) -> trio.SocketStream:
         try:
@@ -343,7 +371,7 @@ class Conversation:
     async def _read(self) -> None:
         data = await self._stream.receive_some(STREAM_RECORD_BYTES)
         if not data:
-            raise WireError("cut-short")
+            raise _ClosedError("cut-short")
         self._blobs += self._channel.receive(data)
 
     async def _flush(self) -> None:

@@ -1,7 +1,7 @@
 """The lookup tables that are derived from the store. A function that only reads them takes ``Tables``."""
 
 from abc import ABC, abstractmethod
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 
 import msgspec
 import structlog
@@ -20,6 +20,7 @@ from meshd.model import (
     Kind,
     Network,
     NetworkId,
+    text_first,
     text_id,
 )
 from meshd.plan.publish import Published
@@ -38,6 +39,8 @@ from meshd.swim.members import Member, State, bearers
 log = structlog.get_logger()
 
 SHORT_ID = 8  # hex digits of an id shown in listings
+
+HOSTS_NAMED = 5
 
 
 class Tables(ABC):
@@ -78,6 +81,10 @@ class Tables(ABC):
         """Return the hosts that have left the cluster or were forgotten."""
         left = {member.id for member in self.members.values() if member.state == State.LEFT}
         return self.forgotten.keys() | left
+
+    def host_names(self, hosts: Iterable[HostId]) -> str:
+        """Name the first few of ``hosts`` and count the rest, for a message."""
+        return text_first(sorted(map(self.host_name, hosts)), HOSTS_NAMED)
 
     def host_name(self, host: HostId) -> str:
         """Return an unambiguous name for a host, for use in messages and commands.

@@ -60,11 +60,11 @@ def _hooks(cluster: Cluster) -> Hooks:
         },
         tasks=[checker.run, monitor.run],
         jobs=[Job(declared.apply, every_s=DECLARED_AGAIN_S), Job(projects.review)],
-        queries={
-            drain.DRAIN: partial(drain.answer_drain, cluster),
-            drain.CONNECTIONS: partial(drain.answer_connections, cluster),
-            health.QUERY: partial(health.answer, cluster),
-        },
+        queries=[
+            drain.DRAIN.answered_by(partial(drain.answer_drain, cluster)),
+            drain.CONNECTIONS.answered_by(partial(drain.answer_connections, cluster)),
+            health.QUERY.answered_by(partial(health.answer, cluster)),
+        ],
     )
 
 

@@ -8,24 +8,22 @@ import contextlib
 from functools import partial
 
 import msgspec
-import trio
 
 from meshd.endpoints import amend
 from meshd.endpoints.propagation import Propagation
-from meshd.errors import MeshdError, NotFound, Unavailable
+from meshd.errors import NotFound, Unavailable
 from meshd.hosts import queries
 from meshd.kernel.firewall.conntrack import Conntrack
-from meshd.model import Endpoint, EndpointId, HostId, Kind, text_id
+from meshd.model import Endpoint, EndpointId, Kind, text_id
 from meshd.runtime.cluster import Cluster
+from meshd.runtime.query import Query
 from meshd.runtime.tables import Tables
 from meshd.services.dataplane import DataPlane
 from meshd.services.table import ServiceTable
 from meshd.state import capabilities
 from meshd.state.readiness import Health
 
-DRAIN, CONNECTIONS = "drain", "connections"  # the names of the two queries that hosts send each other
-ASKED_AT_ONCE = 16  # hosts queried concurrently
-COUNTED_WITHIN_S = 3.0  # deadline for all hosts to report their connection counts
+CONFIRMED_WITHIN_S = 2.0  # a drain stops waiting when no host has confirmed it for this long
 
 
 class Drained(msgspec.Struct, frozen=True):
@@ -58,6 +56,10 @@ class _Question(msgspec.Struct, frozen=True):
     draining: bool
 
 
+DRAIN = Query("drain", _Question, Drained, timeout_s=20.0)  # the answer waits for all other hosts
+CONNECTIONS = Query("connections", _Question, int, timeout_s=3.0)
+
+
 async def set_draining(cluster: Cluster, id_: EndpointId, *, draining: bool) -> Drained:
     """Drain or undrain an endpoint of any host. Raises NotFound, Conflict, Unavailable."""
     endpoint = _endpoint(cluster, id_)
@@ -65,12 +67,11 @@ async def set_draining(cluster: Cluster, id_: EndpointId, *, draining: bool) -> 
         return await _set_here(cluster, id_, draining)
     owner = [cluster.members[endpoint.host]] if endpoint.host in cluster.members else []
     capabilities.require("health", owner, (), f"{'drain' if draining else 'undrain'} {endpoint.name}")
-    return await queries.ask(cluster, endpoint.host, DRAIN, _Question(id_, draining), Drained)
+    return await queries.ask(cluster, endpoint.host, DRAIN, _Question(id_, draining))
 
 
-async def answer_drain(cluster: Cluster, body: bytes) -> Drained:
+async def answer_drain(cluster: Cluster, asked: _Question) -> Drained:
     """Drain or undrain a local endpoint at another host's request."""
-    asked = queries.read(body, _Question)
     return await _set_here(cluster, asked.endpoint, asked.draining)
 
 
@@ -78,7 +79,7 @@ async def _set_here(cluster: Cluster, id_: EndpointId, draining: bool) -> Draine
     await amend.update(cluster, id_, partial(_changed, draining))
     name = _endpoint(cluster, id_).name
     await cluster.part(DataPlane).settled()
-    silent = await cluster.part(Propagation).wait(id_) if id_ in cluster.endpoints else []
+    silent = await cluster.part(Propagation).wait(id_, CONFIRMED_WITHIN_S) if id_ in cluster.endpoints else []
     return Drained(
         text_id(id_), name, cluster.host_name(cluster.me), draining, [*map(cluster.host_name, silent)]
     )
@@ -102,25 +103,12 @@ async def connections(cluster: Cluster, id_: EndpointId) -> Connections:
     # published port. Such a service accepts connections on every host.
     if not published or cluster.store.get(Kind.ENDPOINT, id_) is None:
         hosts &= cluster.endpoints.hosts_on(endpoint.network)
-    question = _Question(id_, endpoint.draining)
-    counts: dict[HostId, int] = {}
-    turns = trio.CapacityLimiter(ASKED_AT_ONCE)
-
-    async def ask(host: HostId) -> None:
-        async with turns:
-            with contextlib.suppress(MeshdError):
-                counts[host] = await queries.ask(cluster, host, CONNECTIONS, question, int)
-
-    with trio.move_on_after(COUNTED_WITHIN_S):
-        async with trio.open_nursery() as nursery:
-            for host in hosts:
-                nursery.start_soon(ask, host)
-    return Connections(sum(counts.values()), sorted(cluster.host_name(h) for h in hosts if h not in counts))
+    counts, errors = await queries.ask_all(cluster, hosts, CONNECTIONS, _Question(id_, endpoint.draining))
+    return Connections(sum(counts.values()), sorted(map(cluster.host_name, errors)))
 
 
-async def answer_connections(cluster: Cluster, body: bytes) -> int:
+async def answer_connections(cluster: Cluster, asked: _Question) -> int:
     """Count the open connections that this host's DNAT has directed to an endpoint."""
-    asked = queries.read(body, _Question)
     endpoint = _endpoint(cluster, asked.endpoint)
     if asked.draining and not endpoint.draining:
         raise Unavailable(f"it has not learnt yet that {endpoint.name} is draining")

@@ -3,8 +3,6 @@
 import functools
 from typing import cast
 
-import msgspec
-
 from meshd.feature import Feature
 from meshd.model import Endpoint, HostId, Kind, Rank, Service
 from meshd.runtime.cluster import Cluster
@@ -54,9 +52,6 @@ def _hooks(cluster: Cluster) -> Hooks:
     def index_host(_: Change) -> None:
         plane.follow_hosts()
 
-    async def answer_ports(body: bytes) -> list[hostports.Taken]:
-        return await hostports.taken_here(cluster, msgspec.json.decode(body, type=hostports.Question))
-
     return Hooks(
         parts=[table, plane],
         index={
@@ -78,7 +73,7 @@ def _hooks(cluster: Cluster) -> Hooks:
             Job(functools.partial(manage.tidy_local, cluster), every_s=RECHECK_S),
         ],
         rulesets=plane.balancer.rulesets,
-        queries={hostports.QUERY: answer_ports},
+        queries=[hostports.QUERY.answered_by(functools.partial(hostports.taken_here, cluster))],
     )
 
 

@@ -1,27 +1,26 @@
 """Finds the health checks that services require, and lets other hosts ask why a check fails."""
 
-import contextlib
 from collections.abc import Iterable
 
 import msgspec
-import trio
 
-from meshd.errors import BadRequest, MeshdError
+from meshd.errors import BadRequest
 from meshd.hosts import queries
 from meshd.model import EndpointId, Service
 from meshd.runtime.cluster import Cluster
+from meshd.runtime.query import Query
 from meshd.services import checkspec, spec
 from meshd.services.checker import Checker, Checks
 from meshd.services.checkspec import Check
 from meshd.services.table import Backend, ServiceTable
 
-QUERY = "check-failure"
-ANSWERED_WITHIN_S = 2.0
-
 
 class _Question(msgspec.Struct, frozen=True):
     endpoint: bytes
     service: str
+
+
+QUERY = Query("check-failure", _Question, str, timeout_s=1.0)
 
 
 def checks_of(table: ServiceTable, endpoint: EndpointId) -> Checks:
@@ -45,23 +44,18 @@ def _check_of(service: Service) -> Check | None:
 
 async def failures(cluster: Cluster, service: Service, backends: Iterable[Backend]) -> dict[EndpointId, str]:
     """Ask each failing backend's host why the health check fails. Skip hosts that do not answer."""
-    found: dict[EndpointId, str] = {}
-
-    async def ask(backend: Backend) -> None:
-        question = _Question(backend.id, service.name)
-        with contextlib.suppress(MeshdError):
-            found[backend.id] = await queries.ask(cluster, backend.endpoint.host, QUERY, question, str)
-
-    with trio.move_on_after(ANSWERED_WITHIN_S):
-        async with trio.open_nursery() as nursery:
-            for backend in backends:
-                if backend.state == "unhealthy" and service.name in backend.endpoint.failing:
-                    nursery.start_soon(ask, backend)
+    hosts = {
+        each.id: each.endpoint.host
+        for each in backends
+        if each.state == "unhealthy" and service.name in each.endpoint.failing
+    }
+    found, _ = await queries.gather(
+        hosts, lambda id_: queries.ask(cluster, hosts[id_], QUERY, _Question(id_, service.name))
+    )
     return found
 
 
-async def answer(cluster: Cluster, body: bytes) -> str:
+async def answer(cluster: Cluster, asked: _Question) -> str:
     """Return why a local backend failed its last check, or "" if it passed."""
-    asked = queries.read(body, _Question)
     check = checks_of(cluster.part(ServiceTable), asked.endpoint).get(asked.service)
     return "" if check is None else cluster.part(Checker).failures.get((asked.endpoint, check), "")

@@ -2,12 +2,10 @@
 
 from collections import Counter
 from collections.abc import Collection, Iterable, Sequence
-from contextlib import suppress
 
 import msgspec
-import trio
 
-from meshd.errors import Conflict, Unavailable
+from meshd.errors import Conflict
 from meshd.hosts import queries
 from meshd.kernel.firewall.nft import ForeignPort
 from meshd.kernel.host.sockets import Listener
@@ -16,12 +14,10 @@ from meshd.plan import portranges, publish
 from meshd.plan.portranges import PortRange
 from meshd.plan.publish import PortIndex, Publication
 from meshd.runtime.cluster import Cluster
+from meshd.runtime.query import Query
 from meshd.services.spec import PROTOCOLS, port_maps
 
-QUERY = "service-ports"
-ANSWERED_WITHIN_S = 3.0  # how long to wait for a host; a slow one checks the ports later by itself
-ASKED_AT_ONCE = 32
-NAMED_MAX = 5  # limit on the hosts named in one error or warning
+NAMED_MAX = 5  # limit on the conflicts named in one error
 
 HostPort = tuple[int, str]
 """A port number on a host, and its protocol ("tcp" or "udp")."""
@@ -41,6 +37,9 @@ class Taken(msgspec.Struct, frozen=True):
     port: HostPort
     holder: str  # what uses the port, such as "a socket of uid 0", for messages
     absent: str = ""  # instead of a holder: the asked range, if the host has none of its addresses
+
+
+QUERY = Query("service-ports", Question, list[Taken])
 
 
 def published_ports(service: Service) -> list[HostPort]:
@@ -118,17 +117,7 @@ async def check(
     """
     singles = sorted((each.port, each.protocol) for each in wanted if each.is_plain)
     question = Question(singles, families, tuple(str(each) for each in wanted if not each.is_plain))
-    answers: dict[HostId, list[Taken]] = {}
-    limiter, alive = trio.CapacityLimiter(ASKED_AT_ONCE), set(cluster.alive())
-
-    async def ask(host: HostId) -> None:
-        async with limiter:
-            with suppress(Unavailable), trio.move_on_after(ANSWERED_WITHIN_S):
-                answers[host] = await queries.ask(cluster, host, QUERY, question, list[Taken])
-
-    async with trio.open_nursery() as nursery:
-        for host in alive.intersection(hosts):
-            nursery.start_soon(ask, host)
+    answers, errors = await queries.ask_live(cluster, hosts, QUERY, question)
     conflicts = sorted(
         f"port {each.port[0]}/{each.port[1]} is taken on {cluster.host_name(host)} by {each.holder}"
         for host, taken in answers.items()
@@ -140,7 +129,7 @@ async def check(
             f"publish: {text_first(conflicts, NAMED_MAX)}; nothing was changed",
             "choose another host port, or free this one; ss -lntup names the owner of a socket",
         )
-    silent = text_first(sorted(map(cluster.host_name, set(hosts) - answers.keys())), NAMED_MAX)
+    silent = cluster.host_names(errors)
     unchecked = f"the published ports were not checked on {silent}, which did not answer"
     if silent:
         return [f"{unchecked}; meshctl doctor --all reports any conflict later"]

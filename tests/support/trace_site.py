@@ -19,11 +19,11 @@ class Site:
         self.asked, self.answers, self.tcp = [], {}, Tcp(monkeypatch)
         monkeypatch.setattr(queries, "ask", self.ask)
 
-    async def ask(self, cluster, host, name, question, shape):
+    async def ask(self, cluster, host, query, question):
         await trio.lowlevel.checkpoint()
-        self.asked.append((cluster.host_name(host), name))
+        self.asked.append((cluster.host_name(host), query))
         self.question = question
-        answer = self.answers.get(self.asked[-1], shape())
+        answer = self.answers.get(self.asked[-1], query.answer())
         if isinstance(answer, Exception):
             raise answer
         return answer

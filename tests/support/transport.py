@@ -125,7 +125,7 @@ class FakeReach:
         self.silent = []
         self.waited = []
 
-    async def wait(self, endpoint):
+    async def wait(self, endpoint, patience_s=None):
         await trio.lowlevel.checkpoint()
         self.waited.append(endpoint)
         return self.silent

@@ -23,7 +23,7 @@ from meshctl.namespaces.process import signals_raised
 from meshctl.output import Invocation
 from meshctl.params import ENDPOINT, IFNAME, IP, KEY_VALUE, MAC, NETWORK, PUBLICATION, WORD
 from meshctl.report import warn
-from meshctl.table import printable
+from meshctl.table import first_few
 
 DEFAULT_NETWORK = "bridge"
 NETWORK_ID_MIN_CHARS = 4  # the shortest prefix of a network id that the daemon accepts
@@ -208,7 +208,7 @@ def _wait_until_reached(client: Client, endpoint: str) -> None:
     with contextlib.suppress(CommandError):
         if away := client.get("endpoints", "reached", endpoint).get("away"):
             warn(
-                f"meshd does not answer on {printable(away)}: "
+                f"meshd does not answer on {first_few(away)}: "
                 "this endpoint cannot reach the endpoints there until it does (meshctl members)"
             )
 

@@ -15,7 +15,7 @@ from meshctl.errors import EXIT_FAILED, Failed, reason
 from meshctl.namespaces import evidence
 from meshctl.output import Invocation
 from meshctl.params import MEMBER
-from meshctl.table import printable, table
+from meshctl.table import first_few, printable, table
 
 COMMANDS: dict[str, tuple[str, ...]] = {
     "journal.txt": ("journalctl", "--unit=meshd", "--lines=5000", "--output=short-iso", "--no-pager"),
@@ -27,6 +27,7 @@ COMMANDS: dict[str, tuple[str, ...]] = {
 }
 """The commands whose output goes into the report, by file name. meshctl runs them, not the daemon."""
 COMMAND_S = 10.0
+ALL_HOSTS_S = 600.0  # request timeout with --all: the daemon asks a few dozen hosts at a time
 
 
 @click.command()
@@ -41,7 +42,7 @@ def doctor(context: click.Context, host: str | None, everywhere: bool) -> None:
     """
     invocation: Invocation = context.obj
     with evidence.devices_checked_if_unreachable():
-        found = Client(invocation.socket).get("doctor", host=host, all=int(everywhere))
+        found = _client(invocation, everywhere).get("doctor", host=host, all=int(everywhere))
     invocation.emit(
         found,
         lambda: (
@@ -52,6 +53,10 @@ def doctor(context: click.Context, host: str | None, everywhere: bool) -> None:
     )
     if any(each["state"] == "fail" for each in found):
         context.exit(EXIT_FAILED)
+
+
+def _client(invocation: Invocation, everywhere: bool) -> Client:
+    return Client(invocation.socket, timeout_s=ALL_HOSTS_S if everywhere else None)
 
 
 def _summary(found: list[dict[str, Any]]) -> list[str]:
@@ -96,7 +101,7 @@ def report(invocation: Invocation, file: Path, everywhere: bool) -> None:
     The archive (tar.gz) contains this host's state, events, kernel network configuration and meshd's log. It
     includes names and addresses, but no keys.
     """
-    found = Client(invocation.socket).get("report", all=int(everywhere))
+    found = _client(invocation, everywhere).get("report", all=int(everywhere))
     own = found.setdefault(Client(invocation.socket).get("status")["host"]["name"], {})
     own |= {name: _output(command) for name, command in COMMANDS.items()}
     try:
@@ -109,7 +114,7 @@ def report(invocation: Invocation, file: Path, everywhere: bool) -> None:
     size = file.stat().st_size
     document = {"file": str(file), "bytes": size, "hosts": sorted(found)}
     invocation.emit(
-        document, lambda: [f"wrote {file}: {size // 1024 + 1} KiB, from {printable(sorted(found))}"]
+        document, lambda: [f"wrote {file}: {size // 1024 + 1} KiB, from {first_few(sorted(found))}"]
     )
 
 

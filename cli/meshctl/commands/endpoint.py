@@ -14,7 +14,7 @@ from meshctl.output import Invocation
 from meshctl.params import DURATION, ENDPOINT, MEMBER, NETWORK
 from meshctl.progress import progress
 from meshctl.report import warn
-from meshctl.table import pairs, printable
+from meshctl.table import first_few, pairs, printable
 
 RUNTIME_ID = 12  # container ids are shortened to this length, as runtimes do
 SHORT_ID = 8  # errors shorten endpoint ids to this length; `endpoint inspect` accepts such a prefix
@@ -112,7 +112,7 @@ def drain(
             left = wait_until_idle(invocation.client, found["id"], WAIT_S if timeout is None else timeout)
         if left["open"] or left["unanswered"]:
             why = f"open connections: {left['open']}" if left["open"] else "its connections cannot be counted"
-            silent = f"; no answer from {printable(left['unanswered'])}" if left["unanswered"] else ""
+            silent = f"; no answer from {first_few(left['unanswered'])}" if left["unanswered"] else ""
             raise Failed(
                 f"{found['name']} is still draining ({why}{silent})",
                 "wait longer with --timeout, or stop the container anyway",
@@ -136,7 +136,7 @@ def _set_draining(client: Client, name: str, where: dict[str, str | None], actio
     id_ = named(client.get("endpoints", **where), name)["id"]
     found: dict[str, Any] = client.post("endpoints", action, id_)[1]
     if found["unconfirmed"]:
-        warn(f"not yet confirmed by {printable(found['unconfirmed'])} (meshctl members)")
+        warn(f"not yet confirmed by {first_few(found['unconfirmed'])} (meshctl members)")
     return found
 
 

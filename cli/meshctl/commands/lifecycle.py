@@ -12,7 +12,7 @@ from meshctl.params import MEMBER
 from meshctl.progress import progress
 from meshctl.report import note
 from meshctl.setup import systemd
-from meshctl.table import printable
+from meshctl.table import first_few, printable
 
 UNITS_SOCKET = "/run/meshd/api.sock"  # the socket of the daemon that systemd runs
 
@@ -97,7 +97,7 @@ def leave(invocation: Invocation, yes: bool) -> None:
 def _leave_lines(found: dict[str, Any]) -> list[str]:
     lines = [f"transferred: {_handed(each)}" for each in found.get("handed_on") or []]
     if silent := found.get("unconfirmed"):
-        lines.append(f"not confirmed by {printable(silent)}: they will find out from the other hosts")
+        lines.append(f"not confirmed by {first_few(silent)}: they will find out from the other hosts")
     return [
         *lines,
         "this host has left the cluster and its daemon is stopping",

@@ -13,7 +13,7 @@ from meshctl.output import Invocation
 from meshctl.params import DURATION
 from meshctl.report import note, warn
 from meshctl.setup.token import PREFIX, Token, decode, encode, from_daemon
-from meshctl.table import moment, printable
+from meshctl.table import first_few, moment, printable
 
 ID_DIGITS = 8
 
@@ -69,7 +69,7 @@ def list_tokens(invocation: Invocation, all_: bool) -> list[Record]:
     found = invocation.client.get("tokens")
     if found["unanswered"]:
         warn(
-            f"tokens created on {printable(found['unanswered'])} are not listed: unreachable, or not upgraded"
+            f"tokens created on {first_few(found['unanswered'])} are not listed: unreachable, or not upgraded"
         )
     return [each for each in found["tokens"] if all_ or each["state"] == "valid"]
 

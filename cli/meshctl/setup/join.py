@@ -24,6 +24,7 @@ from meshctl.setup.files import GOSSIP_PORT, configuration, write_new, write_tok
 from meshctl.setup.operator import CODE_BYTES, code_lines, new_code, public_key
 from meshctl.setup.ownaddress import BIND, ChosenAddress, check_join, is_interface, of_first_host
 from meshctl.setup.token import Token, address_and_port, decode, encode, from_daemon, new_key, read
+from meshctl.table import first_few
 
 CONFIG_DIR = "/etc/meshd"
 STATE_DIR = "/var/lib/meshd"  # the daemon's default state directory, which init and join do not change
@@ -155,7 +156,7 @@ def join(
     started = start(config_dir)
     with progress("waiting for another member"):
         seen = _wait_for_others(invocation.client, given, started, existing)
-    lines = [f"joined: this host sees {', '.join(seen)}"] if seen else []
+    lines = [f"joined: this host sees {first_few(seen)}"] if seen else []
     document = {**_described(config_dir, started), "members": seen}
     running = started or bool(existing and seen)
     invocation.emit(document, lambda: [*_lines(document, running, new=existing is None), *lines])

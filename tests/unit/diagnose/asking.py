@@ -5,7 +5,7 @@ from contextlib import contextmanager
 
 import trio
 
-from meshd.hosts import queries
+from meshd.runtime.query import TIMEOUT_S
 from tests.support.world import World
 
 
@@ -41,6 +41,6 @@ class Tcp:
         assert self.family == (socket.AF_INET6 if ":" in address[0] else socket.AF_INET)
         self.tried.append(address)
         if self.outcome == "silence":
-            await trio.sleep(queries.ANSWERED_WITHIN_S)
+            await trio.sleep(TIMEOUT_S)
         elif self.outcome:
             raise self.outcome

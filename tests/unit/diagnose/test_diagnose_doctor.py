@@ -31,7 +31,7 @@ async def test_the_clock_that_is_most_off_is_named_whether_it_is_ahead_or_behind
     here, *others = World(3).hosts
     clocks = {host.me: round(here.wall_ms() + 1000 * off) for host, off in zip(others, off_s, strict=True)}
 
-    async def ask(cluster, host, name, question, shape):
+    async def ask(cluster, host, query, request):
         return clocks[host]
 
     monkeypatch.setattr(doctor.queries, "ask", ask)
@@ -145,12 +145,18 @@ async def test_a_host_that_does_not_answer_is_a_fault_of_tcp_and_not_of_the_cloc
     assert await doctor.ask_others(here) == [Finding("clock", "ok", clock), Finding("TCP", *tcp)]
 
 
-async def test_another_clock_is_compared_with_the_middle_of_the_round_trip():
+@pytest.mark.parametrize(
+    ("theirs", "detail"),
+    [
+        (15_900, "within 0.1 s of 1 other hosts"),
+        (18_000, "+2.0 s relative to host2"),
+        (7_000, "-3.0 s relative to host2"),
+    ],
+)
+async def test_the_time_that_a_query_takes_is_no_clock_offset(theirs, detail):
     here, there = connected(2)
-    here.wall_ms, there.wall_ms = iter([10_000, 16_000]).__next__, lambda: 15_000
-    assert (await doctor.ask_others(here))[0] == Finding(
-        "clock", "warn", "+2.0 s relative to host2", "timedatectl status"
-    )
+    here.wall_ms, there.wall_ms = iter([10_000, 16_000]).__next__, lambda: theirs
+    assert (await doctor.ask_others(here))[0].detail == detail
 
 
 def test_an_alarm_is_listed_under_its_own_check_with_its_whole_remedy():

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from meshd.alarms import AlarmKind
 from meshd.diagnose import evidence
-from meshd.diagnose.evidence import BEGIN, LOOK, Question
+from meshd.diagnose.evidence import BEGIN, END, LOOK, Question
 from meshd.diagnose.facts import End, Facts, Interface, Seen
 from meshd.endpoints.detach import detach
 from meshd.endpoints.request import AttachRequest, Netns
@@ -42,8 +42,8 @@ ENDS = (End("web", "10.1.0.2"), End("db", "10.1.0.3"))
 )
 async def test_a_question_that_is_none_is_refused_and_reaches_no_firewall(question):
     (host,) = World().hosts
-    (reply,) = await queries.answer(host, BEGIN, msgspec.json.encode(question))
-    assert reply.error == "the question is not understood"
+    (reply,) = await queries.answer(host, BEGIN.name, msgspec.json.encode(question))
+    assert reply.error.startswith(("the question is not understood", "its meshd version does not understand"))
 
 
 @pytest.mark.parametrize(("driver", "error"), [("overlay", KernelError), ("bridge", OSError)])
@@ -60,7 +60,7 @@ async def test_what_the_kernel_does_not_tell_is_left_out(driver, error):
         raise error("out of memory")
 
     host.kernel.far_end = refuses
-    found = await queries.ask(host, host.me, LOOK, Question((web, web), ""), Facts)
+    found = await queries.ask(host, host.me, LOOK, Question((web, web), ""))
     assert (found.versions.keys(), found.interfaces, len(looked_at)) == ({web.id}, {}, 1)
 
 
@@ -97,13 +97,13 @@ async def test_another_host_begins_a_watch_and_is_told_at_its_end_what_was_seen(
     one, two, asked = await web_and_db()
     two.kernel.packets = Packets()
     two.settings = replace(two.settings, vxlan=replace(two.settings.vxlan, port=4790))
-    assert await queries.ask(one, two.me, "path-begin", asked, bool) is True
+    assert await queries.ask(one, two.me, BEGIN, asked) is True
     web, db = bytes((10, 1, 0, 2)), bytes((10, 1, 0, 3))
     flows = two.kernel.packets[WATCH]
     assert flows["out"] + flows["out_counted"] == packetwatch.in_tunnel(web, db, 4790)
     assert flows["back_bare"] == packetwatch.bare(db, web, answer=True)
     flows = [flow for flow in flows if not flow.endswith("_counted")] + ["out_container", "back_container"]
-    seen = await queries.ask(one, two.me, "path-end", asked, dict[str, Seen])
+    seen = await queries.ask(one, two.me, END, asked)
     assert (seen, two.kernel.packets) == (dict.fromkeys(flows, Seen(frozenset({"sent"}), "a rule")), {})
 
 
@@ -125,7 +125,7 @@ async def test_a_kernel_that_cannot_watch_is_no_error():
 
     (host,) = World().hosts
     host.kernel.packets = SimpleNamespace(begin=refuses)
-    assert await queries.ask(host, host.me, BEGIN, Question((End("host1", ""),) * 2, ""), bool) is False
+    assert await queries.ask(host, host.me, BEGIN, Question((End("host1", ""),) * 2, "")) is False
 
 
 async def test_packets_between_hosts_are_watched_at_their_receivers_port():
@@ -171,7 +171,7 @@ async def test_without_a_watch_a_host_tells_what_it_knows_and_sends_no_probe(aut
     for end, counter in ((web, 5), (db, 6)):
         item = two.store.get(Kind.ENDPOINT, bytes.fromhex(end.id))
         two.take(replace(item, version=item.version._replace(incarnation=2**50, counter=counter)))
-    assert await queries.ask(one, two.me, "path-look", replace(asked, watch=""), Facts) == Facts(
+    assert await queries.ask(one, two.me, LOOK, replace(asked, watch="")) == Facts(
         {web.id: (2**50, 5), db.id: (2**50, 6)}, {db.id: Interface(True, "eth0", False, ("10.1.0.9",))}, carried=1400, checksums="wrong",
     )  # fmt: skip
     assert (two.measure.wanted, probes) == ([one.me], [])
@@ -185,7 +185,7 @@ async def test_without_a_watch_a_host_tells_what_it_knows_and_sends_no_probe(aut
 async def test_a_narrow_path_is_waited_for_but_the_answer_comes_in_time(autojump_clock, takes_s, carried):
     one, two, asked = await web_and_db()
     two.measure.takes_s = takes_s
-    assert (await queries.ask(one, two.me, LOOK, asked, Facts)).carried == carried
+    assert (await queries.ask(one, two.me, LOOK, asked)).carried == carried
 
 
 @pytest.mark.parametrize(

@@ -7,6 +7,7 @@ import trio
 from msgspec.structs import replace
 
 from meshd.diagnose import relay
+from meshd.diagnose.evidence import LOOK
 from meshd.diagnose.facts import End, Facts, Path, Seen
 from meshd.diagnose.path import judge_hosts
 from tests.support.world import World
@@ -55,5 +56,5 @@ async def test_rate_limited_rejections_are_not_taken_for_packet_loss(
 
     monkeypatch.setattr(relay, "connect", connect)
     hosts = relay.Hosts(here, [there.me.hex()])
-    assert not await hosts.ask("path-look", {there.me.hex(): None}, Facts)
+    assert not await hosts.ask(LOOK, {there.me.hex(): None})
     assert (hosts.connections_lost is not None) == lossy

@@ -193,7 +193,7 @@ async def test_both_hosts_watch_before_either_probes_and_then_tell_what_they_saw
 async def test_nothing_is_watched_on_a_path_that_answers(site):
     assert (await site.trace("db", reply=Reply("answered"))).verdict == "web reaches db"
     expected = [(host, query) for host in ("host1", "host2") for query in (EXAMINE, LOOK)]
-    assert (sorted(site.asked), site.question.watch) == (expected, "")
+    assert (sorted(site.asked, key=str), site.question.watch) == (expected, "")
 
 
 @pytest.mark.parametrize(

@@ -14,7 +14,7 @@ async def test_a_host_tells_of_its_paths_to_the_others_that_are_alive():
     first, second = World(2).hosts
     first.members[second.me].rtt_s = 0.0002504
     first.node.paths.update({second.me: Path(second.me, 1400, 1500)})
-    told = await first.hooks.queries["paths"](b"null")
+    told = await paths.measured(first, None)
     assert told == {text_id(second.me): paths.Measured(0.25, 1400, 1500, False)}
 
 
@@ -26,10 +26,10 @@ async def test_all_hosts_paths_come_in_one_order_with_gaps_where_nobody_answers(
         hosts[1].me: {a: (0.3, 1400, 1500, False), c: (0.4, 1500, 1500, True)},
     }
 
-    async def ask(cluster, host, name, question, shape):
+    async def ask(cluster, host, query, request):
         if host not in said:
             raise Unavailable("no answer")
-        return msgspec.convert(said[host], shape)
+        return msgspec.convert(said[host], query.answer)
 
     monkeypatch.setattr(paths.queries, "ask", ask)
     found = await paths.between(hosts[0], [host.me for host in hosts])
@@ -45,8 +45,8 @@ async def test_a_path_that_is_not_measured_or_loses_udp_is_told_so_and_a_dead_ho
     first, second, dead = World(3).hosts
     first.world.down.add(dead.me)
     first.members[second.me].unanswered_since = 1
-    assert await queries.ask(first, first.me, "paths", None, dict) == {
-        text_id(second.me): [None, 0, 0, True, []]
+    assert await queries.ask(first, first.me, paths.QUERY, None) == {
+        text_id(second.me): paths.Measured(None, degraded=True)
     }
 
 

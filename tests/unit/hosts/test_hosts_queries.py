@@ -1,93 +1,152 @@
-"""What operators ask of other hosts' daemons: answered here as there, in as many parts as it takes."""
+"""Queries between hosts: their answers, their errors, and the queue that lets a command ask any number of hosts."""
 
-from types import SimpleNamespace
+from functools import partial
+from types import NoneType, SimpleNamespace
 
 import pytest
 import trio
 
+from meshd import messages, startup
 from meshd.errors import NotFound, Unavailable
 from meshd.hosts import queries
-from meshd.messages import QUERY_MAX_BYTES, Query, Reply
+from meshd.messages import QUERY_MAX_BYTES, Reply
 from meshd.model import Address
+from meshd.runtime import streams
+from meshd.runtime.hooks import Hooks
+from meshd.runtime.locks import QUERY_STREAMS
+from meshd.runtime.query import Query
 from tests.support.world import World
 
-
-async def long(body):
-    return [body.decode()] * QUERY_MAX_BYTES
-
-
-async def missing(body):
-    raise NotFound("no such thing")
-
-
-async def test_an_answer_of_any_length_comes_whole_and_a_refusal_with_its_reason(monkeypatch):
-    (host,) = World().hosts
-    host.hooks.queries |= {"long": long, "missing": missing}
-    host.node.address_of = lambda of: None
-    parts = await queries.answer(host, "long", b"1")
-    assert len(parts) > 1
-    assert [part.more for part in parts] == [True] * (len(parts) - 1) + [False]
-    assert await queries.ask(host, host.me, "long", 1, list[str]) == ["1"] * QUERY_MAX_BYTES
-    with pytest.raises(Unavailable, match="host1: no such thing"):
-        await queries.ask(host, host.me, "missing", 1, list[str])
-    with pytest.raises(Unavailable, match="does not support the query 'else': upgrade meshd there"):
-        await queries.ask(host, host.me, "else", 1, list[str])
-    with pytest.raises(Unavailable, match="a reply that this host cannot decode"):
-        await queries.ask(host, host.me, "long", 1, list[int])
-    with pytest.raises(Unavailable, match=r"address of host .* is not known"):
-        await queries.ask(host, b"x" * 16, "long", 1, list[str])
-
-
+TEXT = Query("text", int, str)
+MANY = [number.to_bytes(16) for number in range(500)]
 THERE = Address("192.0.2.2", 7947)
 
 
-def asking(query):
-    """A host whose streams answer by ``query``, and the id of another."""
-    host, other = World(2).hosts
-    host.node.address_of, host.streams = {other.me: THERE}.get, SimpleNamespace(query=query)
-    return host, other.me
+async def text(size):
+    if size < 0:
+        raise NotFound("x" * -size)
+    return "x" * (size - 2)  # the quotes make up the size
+
+
+def host_with(function=text, send=None):
+    """Return a host that answers TEXT by ``function``, and whose streams are ``send``."""
+    (host,) = World().hosts
+    host.hooks.add(Hooks(queries=[TEXT.answered_by(function)]))
+    if send is not None:
+        host.node.address_of, host.streams = lambda _: THERE, SimpleNamespace(query=send)
+    return host
+
+
+@pytest.mark.parametrize(
+    ("query", "sent", "error"),
+    [
+        (TEXT, -3, "host1: xxx$"),
+        (TEXT, -999, "host1: x{500}$"),
+        (TEXT, "three", "does not understand the query: Expected `int`"),
+        (Query("else", NoneType, str), None, "does not support the query 'else': upgrade meshd there"),
+        (Query("text", int, int), 3, "a reply that this host cannot decode"),
+    ],
+)
+async def test_a_failed_query_gives_its_reason(query, sent, error):
+    host = host_with()
+    with pytest.raises(Unavailable, match=error):
+        await queries.ask(host, host.me, query, sent)
+
+
+async def test_a_host_without_an_address_is_not_asked():
+    with pytest.raises(Unavailable, match=r"address of host .* is not known"):
+        await queries.ask(host_with(), MANY[0], TEXT, 3)
 
 
 @pytest.mark.parametrize(("size", "parts"), [(2, 1), (QUERY_MAX_BYTES, 1), (QUERY_MAX_BYTES + 1, 2)])
-async def test_another_host_is_asked_at_its_address_and_sends_no_empty_part(monkeypatch, size, parts):
-    async def text(body):
-        return "x" * (int(body) - 2)
-
-    async def query(to, address, question):
-        replies = await queries.answer(host, "text", b"%d" % size)
-        assert (to, address, question) == (other, THERE, Query("text", b"%d" % size))
+async def test_another_host_is_asked_at_its_address_and_sends_no_empty_part(size, parts):
+    async def send(to, address, sent):
+        assert (to, address, sent) == (MANY[0], THERE, messages.Query("text", b"%d" % size))
+        replies = await queries.answer(host, sent.name, sent.body)
         assert [reply.more for reply in replies] == [True] * (parts - 1) + [False]
         return replies
 
-    host, other = asking(query)
-    host.hooks.queries["text"] = text
-    assert await queries.ask(host, other, "text", size, str) == "x" * (size - 2)
+    host = host_with(send=send)
+    assert await queries.ask(host, MANY[0], TEXT, size) == "x" * (size - 2)
 
 
-async def test_who_asks_waits_a_second_longer_than_who_answers(monkeypatch, autojump_clock):
+async def test_the_asking_host_waits_a_second_longer_than_the_answering_one(autojump_clock):
     async def slow(*_):
         await trio.sleep(99)
 
-    host, other = asking(slow)
-    host.hooks.queries["slow"] = slow
-    assert await queries.answer(host, "slow", b"") == [Reply(b"", "the query timed out after 10 s")]
-    with pytest.raises(Unavailable, match=f"host host2 does not answer at {THERE} over TCP"):
-        await queries.ask(host, other, "slow", None, str)
+    host = host_with(slow, send=slow)
+    assert await queries.answer(host, "text", b"1") == [Reply(b"", "the query timed out after 10 s")]
+    with pytest.raises(queries.Unanswered, match=f"does not answer at {THERE} over TCP"):
+        await queries.ask(host, MANY[0], TEXT, 1)
     assert trio.current_time() == 10 + 11
 
 
-async def test_a_refused_connection_is_no_answer():
-    async def refused(*_):
-        raise ConnectionRefusedError
+async def test_each_host_has_its_whole_timeout_however_long_the_queue_is(autojump_clock):
+    open_now, most, results = [], [], []
 
-    with pytest.raises(Unavailable, match="does not answer"):
-        await queries.ask(*asking(refused), "paths", None, str)
+    async def send(to, *_):
+        if to == MANY[7]:
+            raise ConnectionRefusedError
+        open_now.append(to)
+        most.append(len(open_now))
+        await trio.sleep(TEXT.timeout_s)
+        open_now.remove(to)
+        return [Reply(b'"fine"')]
+
+    async def command():
+        results.append(await queries.ask_all(host, MANY[:100], TEXT, 1))
+
+    host = host_with(send=send)
+    async with trio.open_nursery() as nursery:
+        for _ in range(6):
+            nursery.start_soon(command)
+    assert [(len(answers), [*errors]) for answers, errors in results] == [(99, [MANY[7]])] * 6
+    assert max(most) == QUERY_STREAMS
 
 
-async def test_a_long_reason_is_cut_to_what_a_reply_carries(monkeypatch):
-    async def wordy(*_):
-        raise NotFound("x" * 999)
+async def test_a_command_that_asks_many_slow_hosts_does_not_delay_another(nursery, autojump_clock):
+    async def send(to, *_):
+        await trio.sleep(0 if to == MANY[0] else 99)
+        return [Reply(b'"fine"')]
 
-    (host,) = World().hosts
-    host.hooks.queries["wordy"] = wordy
-    assert await queries.answer(host, "wordy", b"") == [Reply(b"", "x" * 500)]
+    host = host_with(send=send)
+    nursery.start_soon(queries.ask_all, host, MANY[1:], TEXT, 1)
+    await trio.sleep(1)
+    assert (await queries.ask(host, MANY[0], TEXT, 1), trio.current_time()) == ("fine", 1)
+
+
+async def test_a_host_that_is_down_is_reported_without_being_asked():
+    world = World(3)
+    one, two, three = world.hosts
+    for host in world.hosts:
+        host.hooks.add(Hooks(queries=[TEXT.answered_by(text)]))
+    world.down.add(three.me)
+    found = await queries.ask_live(one, [two.me, three.me], TEXT, 3)
+    assert found == ({two.me: "x"}, {three.me: "host host3 is down"})
+
+
+@pytest.mark.slow
+async def test_more_queries_than_a_daemon_has_streams_are_all_answered_over_tcp(nursery, monkeypatch):
+    monkeypatch.setattr(streams, "STREAM_CONNECT_S", 60.0)  # both hosts share one busy process
+    count, waiting, all_open = streams.STREAMS_OUTBOUND + 36, [], trio.Event()
+    patient = Query("text", int, str, timeout_s=60.0)
+
+    async def together(size):
+        waiting.append(size)
+        if len(waiting) == count:
+            all_open.set()
+        await all_open.wait()
+        return await text(size)
+
+    hosts, addresses = World(2).hosts, {}
+    for host in hosts:
+        (listener,) = await trio.open_tcp_listeners(0, host="127.0.0.1")
+        addresses[host.me], host.node.address_of = Address(*listener.socket.getsockname()), addresses.get
+        host.hooks.add(Hooks(queries=[patient.answered_by(together)]))
+        channel, answer = partial(startup._channel, host.node), partial(queries.answer, host)
+        host.streams = streams.Streams(host.gossip, channel, listener, answer)
+        nursery.start_soon(host.streams.serve)
+    async with trio.open_nursery() as asking:
+        for _ in range(count):
+            asking.start_soon(queries.ask, hosts[0], hosts[1].me, patient, 3)
+    assert len(waiting) == count

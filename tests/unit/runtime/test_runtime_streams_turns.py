@@ -159,6 +159,19 @@ async def test_an_answer_that_is_incomplete_odd_or_too_long_is_none(host, answer
         await host.streams.query(B, AT, QUERY)
 
 
+async def test_a_query_connects_again_if_the_peer_had_no_free_stream(host, monkeypatch, autojump_clock):
+    async def dial(*_, **__):
+        if trio.current_time() > 1:
+            return await host.dial()
+        near, far = trio.testing.memory_stream_pair()
+        await far.aclose()
+        return near
+
+    monkeypatch.setattr(trio, "open_tcp_stream", dial)
+    host.peer_says = [Reply(b"1")]
+    assert await host.streams.query(B, AT, QUERY) == host.peer_says
+
+
 async def test_a_probe_takes_only_the_answer_to_itself_and_waits_for_three_seconds(host, autojump_clock):
     host.peer_says = [StreamPing(5), StreamPong(4, b"else"), StreamPong(5, b"seen")]
     for nonce in (5, 6):

@@ -324,7 +324,7 @@ def test_hosts_whose_endpoints_are_not_reached_yet_are_named_and_the_command_run
     done = meshctl("run", "blue", "true")
     assert done.exit_code == 7
     assert done.stderr == (
-        "warning: meshd does not answer on host2,host3: this endpoint cannot reach the endpoints there until it does "
+        "warning: meshd does not answer on host2, host3: this endpoint cannot reach the endpoints there until it does "
         "(meshctl members)\n"
     )
 
