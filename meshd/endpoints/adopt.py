@@ -3,7 +3,7 @@
 To adopt a container is to rebuild its records from its devices, which the daemon reads once at start-up,
 before the reconciler changes them (plan/recovered.py). Records that no other host can have are written at
 once. The rest wait until this host is in sync, because a peer may have the original record, which includes
-the name. Until then, the daemon deletes no devices and allocates no addresses.
+the name and labels. Until then, the daemon deletes no devices and allocates no addresses.
 
 An endpoint is not adopted if it has a tombstone, or if another endpoint has its address. However, tombstones
 are ignored if this host's state may have been restored from a backup. A missing network or subnet is not
@@ -17,7 +17,7 @@ from ipaddress import ip_address, ip_network
 
 import structlog
 
-from meshd.endpoints import amend
+from meshd.endpoints import originals
 from meshd.endpoints.adoption import Adoption
 from meshd.endpoints.adoption_alarms import ADOPTING, report_outcome, report_waiting
 from meshd.endpoints.detach import detach, release
@@ -107,6 +107,9 @@ async def adopt(cluster: Cluster) -> None:
         cluster.keep(unknown, encrypted=bool(unknown & adoption.encrypted))
         cluster.alarms.clear(ADOPTING)
     await _settle_lost(cluster)
+    for host in originals.former_identities(cluster):
+        for id_ in [*cluster.endpoints.of(host)]:
+            await originals.hand_over(cluster, id_)
     report_outcome(cluster)
 
 
@@ -220,9 +223,6 @@ async def _settle_lost(cluster: Cluster) -> None:
             found = RunningEndpoint(id_, body.network, names.veth(id_), body.ifname, body.mac, body.ips)
             await take_over(cluster, found, item_of(cluster, id_))
             continue
-        # The device may have been adopted under a new id before this original record arrived. Copy the
-        # original name and aliases to the adopted endpoint.
-        for twin in twins:
-            await amend.rename(cluster, twin, body.name, body.aliases)
+        await originals.hand_over(cluster, id_)
         log.info("endpoint released: no trace of it on this host", endpoint=text_id(id_))
         await detach(cluster, id_)

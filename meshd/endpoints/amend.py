@@ -16,11 +16,6 @@ from meshd.plan.publish import Publication, recorded
 from meshd.runtime.cluster import Cluster
 
 
-async def rename(cluster: Cluster, endpoint_id: EndpointId, name: str, aliases: tuple[str, ...]) -> None:
-    """Set a local endpoint's name and aliases. Raises NotFound, or Unavailable on a disk error."""
-    await _amend(cluster, endpoint_id, name=name, aliases=aliases)
-
-
 async def place(cluster: Cluster, endpoint_id: EndpointId, netns: str) -> None:
     """Record the namespace into which a local endpoint was moved. Raises Unavailable on a disk error."""
     await attachment(cluster, endpoint_id, netns_path=netns)

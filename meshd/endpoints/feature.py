@@ -40,8 +40,6 @@ def _hooks(cluster: Cluster) -> Hooks:
             cluster.background(hostaccess.follow, cluster, change.key.id)
 
     def endpoint_changed(change: Change) -> None:
-        if change.key.kind == Kind.ENDPOINT:
-            voided.changed(change)
         flows.changed(change)
         if change.body is None and isinstance(change.former, Endpoint):
             cluster.background(_endpoint_gone, cluster, change.former.network)

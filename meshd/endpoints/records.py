@@ -21,12 +21,15 @@ def own_item(tables: Tables, endpoint_id: EndpointId) -> Item | None:
     return item if is_own else None
 
 
-def first_item(cluster: Cluster, endpoint_id: EndpointId, endpoint: Endpoint, *, local: bool) -> Item:
+def first_item(
+    cluster: Cluster, endpoint_id: EndpointId, endpoint: Endpoint, *, local: bool, since: int | None = None
+) -> Item:
     """Build the record of a new endpoint, superseding any tombstone with the same id.
 
-    ``local`` is true if the network exists only on this host.
+    ``local`` is true if the network exists only on this host. ``since`` is the record's lowest incarnation,
+    by default the time of the endpoint's creation.
     """
-    former, since = item_of(cluster, endpoint_id), endpoint.created_ms
+    former, since = item_of(cluster, endpoint_id), endpoint.created_ms if since is None else since
     if former is not None:
         since = max(since, former.version.incarnation + 1)  # outrank the tombstone regardless of clocks
     version = Version(since, 0, cluster.me)
@@ -42,8 +45,12 @@ def following(cluster: Cluster, item: Item, body: Body, *, dead: bool = False) -
 
     ``version.incarnation`` stays the same, and is raised only when a new endpoint reuses the id. So the old
     endpoint's tombstone never outranks the new endpoint's record.
+
+    The version's writer is this daemon's session. After a restore from a backup, this host may repeat a
+    counter with another body, and hosts never exchange records whose versions are equal.
     """
-    version = item.version._replace(counter=item.version.counter + 1, writer=cluster.me)
+    session = cluster.members[cluster.me].facts.session
+    version = item.version._replace(counter=item.version.counter + 1, writer=session)
     origin, seq = (cluster.me, cluster.next_seq()) if item.kind == Kind.ENDPOINT else (item.origin, item.seq)
     return msgspec.structs.replace(item, version=version, body=body, dead=dead, origin=origin, seq=seq)
 

@@ -6,6 +6,7 @@ import structlog
 from meshd.addresses.per_family import who_has
 from meshd.endpoints import hostaccess
 from meshd.endpoints.adoption import Adoption
+from meshd.endpoints.originals import former_identities
 from meshd.endpoints.records import first_item
 from meshd.model import MOVED, Item, Kind, Version, text_id
 from meshd.networks import networks
@@ -51,7 +52,11 @@ def _anew(cluster: Cluster, found: RunningEndpoint) -> Item | None:
         return None
     if found.own:
         body = msgspec.structs.replace(body, name=hostaccess.own_name(cluster))
-    return first_item(cluster, recovered.endpoint_id(found), body, local=networks.is_local(network))
+    # An unreachable host may have the original record under the same id. With the lowest version, the rebuilt
+    # record gives way to it. It must not give way to a record that places the endpoint on a former identity.
+    since = now if former_identities(cluster) else 0
+    id_, local = recovered.endpoint_id(found), networks.is_local(network)
+    return first_item(cluster, id_, body, local=local, since=since)
 
 
 def _as_mine(cluster: Cluster, record: Item) -> Item | None:
@@ -63,8 +68,7 @@ def _as_mine(cluster: Cluster, record: Item) -> Item | None:
     body = cluster.endpoints[record.id]
     if body.host == cluster.me:
         return record
-    former = cluster.hosts.get(body.host)
-    if former is None or former.vtep != cluster.members[cluster.me].facts.address:
+    if body.host not in former_identities(cluster):
         return None
     version = Version(record.version.incarnation + 1, MOVED, cluster.me)
     body = msgspec.structs.replace(body, host=cluster.me)

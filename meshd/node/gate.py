@@ -5,7 +5,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from meshd.model import ID_BYTES, HostId, Invitation, Item, Kind, RingKeyFacts, Version, text_id
+from meshd.model import ID_BYTES, Admission, HostId, Invitation, Item, Kind, RingKeyFacts, Version, text_id
 from meshd.node.authority import Authority
 from meshd.node.ringkeys import FOUNDING, RingKeys, check
 from meshd.state.store import Store
@@ -128,7 +128,16 @@ class Gate:
             return None
         if token.expires_ms and now_ms >= token.expires_ms:
             return Answer.EXPIRED
-        return Answer.USED_UP if token.once and token.admitted else None
+        return Answer.USED_UP if token.once and (token.admitted or self._was_used(token, host)) else None
+
+    def _was_used(self, token: Invitation, host: HostId) -> bool:
+        """Return whether a token has admitted another host than ``host``, according to the admissions.
+
+        The token's own record does not show that if it was restored from a backup.
+        """
+        name = text_id(token_key(RingKey(token.key_id, token.secret)))[:TOKEN_ID_DIGITS]
+        admissions = (item for item in self._store.all(Kind.ADMISSION) if item.id != host)
+        return any(isinstance(item.body, Admission) and item.body.token == name for item in admissions)
 
     def bind_earlier_tokens(self) -> list[Item]:
         """Bind the join tokens of earlier meshd versions to the current ring key, and return the new records.

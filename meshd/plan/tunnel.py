@@ -60,6 +60,9 @@ class Tunnel(msgspec.Struct, frozen=True):
     sink: str  # name of the device that drops the tunnel's packets while WireGuard is down
     sink_peer: str  # name of the other end of the veth pair that drops packets while WireGuard is down
     vxlan_port: int = VXLAN_PORT
+    # True if only networks without a record need the tunnel. Their VXLAN devices are left as they are, so
+    # they may still use the tunnel of this host's former identity.
+    only_kept: bool = False
 
     @property
     def prefix(self) -> bytes:

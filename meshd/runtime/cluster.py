@@ -11,6 +11,7 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple, TypeVar
 
+import msgspec
 import structlog
 import trio
 
@@ -21,7 +22,18 @@ from meshd.kernel.host import brnetfilter
 from meshd.kernel.namespace import Namespace
 from meshd.kernel.wireguard.tunnel import Wireguard
 from meshd.messages import Message
-from meshd.model import Address, EndpointId, HostId, Item, Key, NetworkId, Version, carries_authority, text_id
+from meshd.model import (
+    Address,
+    EndpointId,
+    HostId,
+    Item,
+    Key,
+    Kind,
+    NetworkId,
+    Version,
+    carries_authority,
+    text_id,
+)
 from meshd.node import (
     AdmissionChanged,
     Changed,
@@ -37,6 +49,7 @@ from meshd.plan import tunnel
 from meshd.plan.host.forwarding import Forwarding
 from meshd.plan.served import Served
 from meshd.plan.view import View
+from meshd.runtime import running
 from meshd.runtime.alarms import Alarms
 from meshd.runtime.diskwriter import DiskWriter
 from meshd.runtime.events import EventBus
@@ -123,6 +136,8 @@ class Cluster(Tables):
         self.kept: frozenset[NetworkId] = frozenset()
         """Networks that have running containers but no record. Their devices are kept in the kernel."""
         self._keeps_tunnel = False
+        self.held: dict[EndpointId, Item] = {}
+        """The records of running endpoints that only the lookup tables still have (running.py)."""
         self.served = Served()  # the addresses and networks of load-balanced services
         self.bridge_netfilter = brnetfilter.is_loaded()
         self.left = trio.Event()
@@ -233,7 +248,8 @@ class Cluster(Tables):
         behind_nat = self.settings.gossip.advertise is not None
         called = {host for id_ in encrypted for host in self.endpoints.hosts_on(id_)} if behind_nat else ()
         port = self.settings.wireguard.port
-        return tunnel.wanted(self.me, self.tunnel_key, port, self.mark, self.hosts, called)
+        wanted = tunnel.wanted(self.me, self.tunnel_key, port, self.mark, self.hosts, called)
+        return wanted if encrypted or wanted is None else msgspec.structs.replace(wanted, only_kept=True)
 
     def keep(self, networks: Iterable[NetworkId], *, encrypted: bool) -> None:
         """Keep the devices of these networks in the kernel, although the networks have no record.
@@ -345,7 +361,15 @@ class Cluster(Tables):
             self._durable.discard((item.key, item.version))
         else:
             self.disk.note(item)
-        self._follow(change, event.source)
+        if change.key.kind != Kind.ENDPOINT:
+            self._follow(change, event.source)
+        elif screened := running.screen(self, self.held, change):
+            self._follow(screened, event.source)
+
+    def let_go(self, endpoint: EndpointId) -> None:
+        """Remove a record in ``held`` from the lookup tables, because its endpoint is no longer attached."""
+        held = self.held.pop(endpoint)
+        self._follow(Change(held.key, self.store.lookup(held.key), held), None)
 
     def _follow(self, change: Change, sender: HostId | None) -> None:
         self.derive(change, self.now())

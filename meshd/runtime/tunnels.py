@@ -47,6 +47,8 @@ class Tunnels:
         # Whether a tunnel may exist in the kernel; true at first, because the daemon's previous run may have
         # left one.
         self._left = True
+        self._me, self._mark = me, cluster
+        self._may_have_former = True  # whether the devices of a former identity's tunnel may exist
 
     def ensure(self, want: Tunnel | None, *, deletions: bool, look: bool = False) -> Sequence[Named]:
         """Create or update the tunnel to match ``want``. Return the objects that another program had changed.
@@ -58,6 +60,12 @@ class Tunnels:
         if want is None or (want == self._told and not look):
             return []
         try:
+            if former := self._former_devices():
+                if want.only_kept:
+                    return []
+                # The former tunnel holds the UDP port. Its sink may go only once the new sink has the route.
+                self._kernel.bar(want)
+                self._kernel.delete_devices(former)
             seen = self._kernel.look(want)
             steps = tunnel.steps(want, seen, self._told, deletions=deletions)
             if steps:
@@ -76,6 +84,12 @@ class Tunnels:
             self.unanswered = tunnel.unanswered(want, seen)
         return [(each.object, each.what) for each in tunnel.findings(want, seen)]
 
+    def _former_devices(self) -> list[int]:
+        """Return the ifindexes of the tunnel devices that this machine created under another host id."""
+        found = self._kernel.former_devices(self._mark, self._me) if self._may_have_former else []
+        self._may_have_former = bool(found)
+        return found
+
     def _bar(self, want: Tunnel) -> None:
         """After the tunnel's setup has failed, add routes that keep its traffic from leaving unencrypted."""
         try:
@@ -93,6 +107,7 @@ class Tunnels:
         if want is not None or not self._left or not (deletions or self._told):
             return
         try:
+            self._kernel.delete_devices(self._former_devices())
             self._kernel.remove(self._name, self._sink, tunnel.prefix(self._address))
         except KernelError as error:
             self.trouble = error

@@ -60,7 +60,13 @@ class Server(Machine):
         return ["offloading"]
 
     def wireguard(self, secret):
-        return SimpleNamespace(secret=secret, remove=lambda *_: None, kind=lambda name: "")
+        return SimpleNamespace(
+            secret=secret,
+            remove=lambda *_: None,
+            kind=lambda name: "",
+            former_devices=lambda *_: [],
+            delete_devices=lambda _: None,
+        )
 
     def load(self, *records):
         """Load the state and end. ``records`` are written first: kind, body, and the id if it is not this host's."""

@@ -19,7 +19,13 @@ WANT = tunnel.wanted(ME, b"a" * 32, 9, MARK, HOSTS)
 class FakeWireguard:
     def __init__(self):
         self.seen, self.refuses, self.looks, self.removed, self.barred = TunnelState(), None, 0, 0, 0
-        self.diverted = ""
+        self.diverted, self.former = "", []
+
+    def former_devices(self, mark, me):
+        return self.former
+
+    def delete_devices(self, indexes):
+        self.former = [index for index in self.former if index not in indexes]
 
     def kind(self, name):
         return "kernel"

@@ -5,6 +5,7 @@ barrier.py manages the routes. plan/tunnel.py decides which objects should exist
 
 import errno
 import socket
+from collections.abc import Sequence
 from typing import Literal
 
 from meshd.errors import KernelError
@@ -15,6 +16,8 @@ from meshd.kernel.rows import addresses
 from meshd.kernel.wireguard.barrier import Barrier, send
 from meshd.kernel.wireguard.messages import InKernel
 from meshd.kernel.wireguard.userspace import InUserspace
+from meshd.model import HostId
+from meshd.plan import names
 from meshd.plan.objects import Addr
 from meshd.plan.tunnel import ADDRESS, ENABLE_IPV6, WITHOUT_DEVICE, Device, Steps, Tunnel, TunnelState
 
@@ -119,6 +122,24 @@ class Wireguard:
             send(self._netlink, [linkwrite.change(b"", seen.ifindex, up=False)])
         self._delete(seen)
         self._barrier.remove(sink, prefix)
+
+    def former_devices(self, mark: str, me: HostId) -> list[int]:
+        """Return the ifindexes of this cluster's tunnel devices that are named after another id than ``me``.
+
+        They remain when a host gets a new identity without a reboot. Raises KernelError.
+        """
+        return [
+            seen.ifindex
+            for seen in linkdump.read(self._netlink)
+            if seen.name.startswith((names.TUNNEL, names.SINK))
+            and names.alias_network(seen.alias, mark) not in (None, me)
+            and not names.is_lan_bridge(seen.alias)
+        ]
+
+    def delete_devices(self, indexes: Sequence[int]) -> None:
+        """Delete devices with their routes. wireguard-go exits with its device. Raises KernelError."""
+        for index in indexes:
+            send(self._netlink, [linkwrite.delete(index=index)], errno.ENODEV)
 
     def _delete(self, seen: linkdump.LinkInfo | None) -> None:
         if seen is not None and _is_ours(seen):

@@ -148,10 +148,6 @@ class Usage:
         for network, index in places:
             self.reserve(network, index, taker)
 
-    def keep(self, endpoint: EndpointId, body: Endpoint) -> None:
-        """Keep a running endpoint's indices marked as used after the store has dropped its record as void."""
-        self._move(endpoint, places(body), 0.0)
-
     def unreserve(self, endpoint: EndpointId) -> None:
         """Undo ``reserve``. The indices were never announced, so they can be reused at once."""
         self.restore(endpoint, ())

@@ -8,9 +8,10 @@ import pytest
 from meshd.errors import KernelError
 from meshd.kernel.rows.rules import RTM_GETRULE
 from meshd.kernel.wireguard import tunnel
+from meshd.plan import names
 from meshd.plan.tunnel import ROUTES, RULE, SINK, WITHOUT_DEVICE, Device, Peer, Steps, Tunnel, TunnelState
 from tests.kernel.inplace import DELLINK, GETLINK, NEWADDR, NEWLINK, refusal
-from tests.kernel.layout import ALIAS, ip
+from tests.kernel.layout import ALIAS, MARK, ip
 from tests.kernel.scripted import several_buffers
 
 NAME, SINK_NAME = "mw01234567", "md01234567"
@@ -319,3 +320,20 @@ def test_whose_wireguard_it_is_follows_the_device_and_then_the_kernel(here, end,
     assert [with_module, end.kind(NAME)] == whose
     end.close()
     assert keys["wireguard"].closed
+
+
+def test_only_this_clusters_tunnel_devices_of_another_identity_are_former_ones(here, end):
+    me, old = b"m" * 16, b"o" * 16
+    aliases = {
+        "mw00000001": names.alias(MARK, old),
+        "md00000001": names.alias(MARK, old),
+        "mw00000002": names.alias(MARK, me),
+        "mw00000003": names.alias("01234567", old),
+        "mw00000004": "theirs",
+        "mo00000005": names.alias(MARK, old),
+        "mdlan": names.lan_bridge_alias(MARK, old),
+    }
+    for name, alias in aliases.items():
+        here.ip(f"link add {name} type bridge", f"link set {name} alias {alias}")
+    end.delete_devices(end.former_devices(MARK, me))
+    assert {*here.devices()} == {*aliases} - {"mw00000001", "md00000001"}

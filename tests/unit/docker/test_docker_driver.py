@@ -409,7 +409,9 @@ async def test_an_endpoint_that_was_renamed_meanwhile_is_the_same_when_docker_as
     engine = await site()
     await engine.run()
     (id_,) = engine.cluster.endpoints
-    await amend.rename(engine.cluster, id_, "web", ("www",))
+    await amend.update(
+        engine.cluster, id_, lambda old: msgspec.structs.replace(old, name="web", aliases=("www",))
+    )
     body = {
         "NetworkID": NET,
         "EndpointID": EP,

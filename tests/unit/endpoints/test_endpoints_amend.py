@@ -4,7 +4,7 @@ import pytest
 import trio
 from msgspec.structs import replace
 
-from meshd.endpoints.amend import place, publish_ports, rename
+from meshd.endpoints.amend import place, publish_ports, update
 from meshd.endpoints.detach import detach
 from meshd.errors import Conflict, KernelError, NotFound
 from meshd.kernel.host.sockets import Listener
@@ -19,6 +19,10 @@ from tests.unit.interleave import after, before, waits_for
 
 WEB = b"w" * 16
 OLD, NEW = (Publication.parse("80:80"),), (Publication.parse("80:80"), Publication.parse("443:443"))
+
+
+async def rename(host, id_, name, aliases):
+    await update(host, id_, lambda endpoint: replace(endpoint, name=name, aliases=aliases))
 
 
 @pytest.fixture

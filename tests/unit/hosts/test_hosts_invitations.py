@@ -59,6 +59,14 @@ async def test_a_token_for_one_host_admits_one_which_may_ask_again_with_the_same
     assert await present(host, token, A, public=b"x" * 32) is Answer.NOT_ADMITTED
 
 
+async def test_a_used_token_stays_used_when_its_record_is_restored_from_a_backup(host):
+    token = await invite(host, once=True)
+    (unused,) = host.store.live(Kind.INVITATION)
+    assert await present(host, token, A) is JOINED
+    await host.commit([unused], forget=[unused.key])
+    assert await present(host, token, B) is Answer.USED_UP
+
+
 async def test_of_two_hosts_that_come_at_once_with_a_token_for_one_one_is_admitted(host):
     token = await invite(host, once=True)
     async with trio.open_nursery() as nursery:

@@ -303,7 +303,8 @@ async def attached_below_the_floor(cluster):
     )
     cluster.node._take(raised, PEER, cluster.now())
     cluster.gossip.pump()
-    assert cluster.part(Voided).records, "until it is written anew, its device is not deleted"
+    assert cluster.store.get(Kind.ENDPOINT, id_) is None
+    assert cluster.endpoints[id_] == endpoint, "until it is written anew, it stays in the kernel"
     assert cluster.usage.of(endpoint.network).holders[5] == (id_,)
     return written
 
@@ -319,7 +320,8 @@ async def test_what_a_rolled_back_host_attached_before_it_heard_of_its_floor_liv
     await cluster.part(Voided).revive()
     assert not cluster.part(Voided).records
     assert cluster.endpoints[written.id] == written.body
-    assert cluster.store.get(Kind.ENDPOINT, written.id) == later
+    stored = cluster.store.get(Kind.ENDPOINT, written.id)
+    assert (stored.version[:2], stored.seq, stored.body) == (later.version[:2], later.seq, later.body)
 
 
 async def test_what_was_detached_before_a_rolled_back_host_had_learnt_its_floor_gives_its_address_back(

@@ -133,3 +133,18 @@ def test_all_that_others_changed_at_once_is_told(tunnels, kernel):
     tunnels.ensure(MORE, deletions=False)
     kernel.seen.peers.clear()
     assert len(tunnels.findings(MORE)) == len({*tunnels.ensure(MORE, deletions=False, look=True)}) == 2
+
+
+def test_the_tunnel_of_a_former_identity_is_replaced_unless_kept_networks_still_use_it(tunnels, kernel):
+    kernel.former = [7, 8]
+    tunnels.ensure(msgspec.structs.replace(WANT, only_kept=True), deletions=True)
+    assert (kernel.former, kernel.barred) == ([7, 8], 0)
+    tunnels.ensure(WANT, deletions=False)
+    assert (kernel.former, kernel.barred, tunnels.findings(WANT)) == ([], 1, [])
+
+
+def test_an_unused_tunnel_of_a_former_identity_is_deleted_once_in_sync(tunnels, kernel):
+    kernel.former = [7, 8]
+    for deletions, left in ((False, [7, 8]), (True, [])):
+        tunnels.drop(None, deletions=deletions)
+        assert kernel.former == left

@@ -172,7 +172,7 @@ def test_reservations_are_undone_to_an_earlier_state_or_handed_to_another_endpoi
 def test_an_index_is_released_when_its_last_holder_goes_and_not_before():
     usage = Usage()
     usage.observe(live(E1, 9), 0.0)
-    usage.keep(E2, live(E2, 9).body)
+    usage.observe(live(E2, 9), 0.0)
     usage.observe(dead(E1, 9), 1.0)
     assert (usage.of(NET).holders, usage.of(NET).released, usage.places(E1)) == ({9: (E2,)}, {}, ())
     usage.forget(E2, 2.0)
@@ -182,7 +182,8 @@ def test_an_index_is_released_when_its_last_holder_goes_and_not_before():
 def test_an_endpoint_with_both_addresses_of_a_split_index_holds_it_once():
     usage = Usage()
     usage.observe(live(E2, 10), 0.0)
-    usage.keep(E1, msgspec.structs.replace(live(E1, 9).body, apart=(9, 9)))
+    item = live(E1, 9)
+    usage.observe(msgspec.structs.replace(item, body=msgspec.structs.replace(item.body, apart=(9, 9))), 0.0)
     assert usage.of(NET).holders == {9: (E1,), 10: (E2,)}
     usage.forget(E1, 1.0)
     assert view(usage, 1.0) == ([10], [9])
@@ -205,7 +206,7 @@ def test_nothing_is_kept_of_an_endpoint_that_was_forgotten_or_refused(attached):
 def test_all_single_addresses_of_an_endpoint_cool_and_its_tombstone_is_filed_with_them():
     usage, ips = Usage(), (bytes(4), bytes(16))
     body = msgspec.structs.replace(live(E1, 9).body, ips=ips, apart=(9, 16))
-    usage.keep(E1, body)
+    usage.observe(msgspec.structs.replace(live(E1, 9), body=body), 0.0)
     usage.observe(dead(E1, known_by(body)), 1.0)
     assert view(usage, 1.0) == ([], [9, 16])
     assert view(usage, 1.0, singles_of(NET)) == ([], sorted(map(place_of, ips)))

@@ -1,0 +1,28 @@
+"""A host's new identity replaces the tunnel of its old one, with the kernel's WireGuard."""
+
+import pytest
+
+from meshd.kernel.netlink.netlink import Netlink
+from meshd.kernel.wireguard.tunnel import Wireguard
+from meshd.model import HostFacts
+from meshd.plan import names, tunnel
+from meshd.runtime.tunnels import Tunnels
+from meshd.wire.hostkeys import public_key
+
+pytestmark = [pytest.mark.long, pytest.mark.guest("wireguard")]
+
+MARK, OLD, NEW = "0badcafe", b"o" * 16, b"n" * 16
+
+
+def test_the_new_tunnel_gets_the_port_and_the_routes(here):
+    link = Netlink()
+    for me in (OLD, NEW):
+        hosts = {me: HostFacts("host", bytes((192, 0, 2, 1)), 4789, 1500)}
+        want = tunnel.wanted(me, public_key(me * 2), 17947, MARK, hosts)
+        kernel = Wireguard(link, me * 2)
+        tunnels = Tunnels(kernel, me, MARK, lambda coming: None)
+        tunnels.ensure(want, deletions=False)
+        assert (tunnels.trouble, tunnels.findings(want)) == (None, [])
+        kernel.close()
+    link.close()
+    assert {*here.devices()} == {names.tunnel(NEW), names.sink(NEW), names.sink_peer(NEW)}
