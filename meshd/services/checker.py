@@ -1,38 +1,53 @@
 """Checks the health of this host's backends, and writes each change into the endpoint's record.
 
 Only the backend's own host runs its checks, so their cost does not grow with the cluster, and a healthy
-cluster gossips nothing.
+cluster gossips nothing. A backend with an IPv4 and an IPv6 address is checked at both, independently.
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
+from dataclasses import dataclass
 from functools import partial
 
-import msgspec
 import structlog
 import trio
 
 from meshd.endpoints import amend
 from meshd.errors import MeshdError
-from meshd.model import Endpoint, EndpointId, NetworkId
+from meshd.model import Endpoint, EndpointId, NetworkId, text_ip
 from meshd.runtime.cluster import Cluster
 from meshd.services import probe
 from meshd.services.checkspec import Check
 from meshd.services.trust import state_is_current
+from meshd.services.verdict import Verdict
+from meshd.state import checkresults
+from meshd.state.checkresults import Result
 
 log = structlog.get_logger("meshd.services")
 
-PERIOD_S = 1.0
+REWRITE_S = 1.0  # interval for retrying a result that could not be recorded
 RETRY_S = 0.25  # time from the start of a failed health check to its retry
 # If a backend that usually answers quickly leaves a health check unanswered for this long, a second check
 # starts in parallel.
 OVERLAP_S = 0.4
-FAILURES_TO_FAIL = 2  # this many failures in a row make a backend unhealthy; one success makes it healthy
 # Limit on the health checks that one host runs per second, which bounds CPU time and conntrack entries. If
 # there are more checks, each runs less often.
 CHECKS_PER_S = 200
+TLS_COST = 4  # an HTTPS check counts as this many, because of its handshake
 
 Checks = Mapping[str, Check]
 """An endpoint's health checks, by the name of the service that requires each."""
+
+
+@dataclass
+class _Job:
+    """One health check of one endpoint."""
+
+    endpoint: EndpointId
+    check: Check
+    services: frozenset[str]  # the services that require the check
+    # False if the endpoint has no second address that can be checked. The first one's result then counts for
+    # both IP versions.
+    is_dual_stack: bool
 
 
 class Checker:
@@ -44,9 +59,9 @@ class Checker:
         self._due: set[EndpointId] = set()  # endpoints whose checks may have changed
         self._wake = trio.Event()
         self._running: dict[EndpointId, tuple[Checks, trio.CancelScope]] = {}
-        self._count = 0  # the number of distinct checks that are running
+        self._load = 0.0  # the checks per second that the services ask for
         self.failures: dict[tuple[EndpointId, Check], str] = {}
-        """The latest error message of each failing health check, by (endpoint, check)."""
+        """Why each check last failed at an endpoint's first address, or "" if it passes."""
 
     def review(self, endpoint: EndpointId) -> None:
         """Note that an endpoint, or the services that select it, may have changed."""
@@ -82,7 +97,7 @@ class Checker:
             scope.cancel()
             del self._running[id_]
         endpoint = self._cluster.endpoints.get(id_)
-        if checks or (local and endpoint is not None and (endpoint.passing or endpoint.failing)):
+        if checks or (local and endpoint is not None and checkresults.services_of(endpoint)):
             self._running[id_] = checks, trio.CancelScope()
             nursery.start_soon(self._watch, id_, *self._running[id_])
 
@@ -90,36 +105,60 @@ class Checker:
         """Run an endpoint's health checks, and remove the results of discontinued checks from its record."""
         with scope:
             async with trio.open_nursery() as nursery:
-                for check in set(checks.values()):  # services with the same check share it
-                    services = {name for name in checks if checks[name] == check}
-                    nursery.start_soon(self._repeat, id_, check, services)
+                endpoint = self._cluster.endpoints.get(id_)
+                for check in set(checks.values()) if endpoint else ():  # services share an equal check
+                    services = frozenset(name for name in checks if checks[name] == check)
+                    job = _Job(id_, check, services, is_dual_stack=bool(endpoint and endpoint.ips[1:]))
+                    nursery.start_soon(self._repeat, job, False)
+                    if job.is_dual_stack:
+                        nursery.start_soon(self._repeat, job, True)
                 while True:
-                    if await self._write(id_, partial(_only, {*checks})):
+                    if await self._write(id_, partial(checkresults.only, {*checks})):
                         break
-                    await trio.sleep(PERIOD_S)
+                    await trio.sleep(REWRITE_S)
             if not scope.cancel_called:
                 del self._running[id_]
 
-    async def _repeat(self, id_: EndpointId, check: Check, services: set[str]) -> None:
-        self._count += 1
-        failures, quick = 0, False
+    async def _repeat(self, job: _Job, second: bool) -> None:
+        """Keep running a check at the endpoint's first address, or at its ``second`` one."""
+        check, quick, failure = job.check, False, ""
+        verdict = Verdict(check, self._on_record(job, 6 if second else 4), trio.current_time())
+        # Timing that an operator chose is followed exactly.
+        hurries = check.settings().keys().isdisjoint(("timeout", "interval", "failures"))
+        load = (TLS_COST if check.tls else 1) / check.interval_s
+        self._load += load
         try:
             while True:
-                began, results = trio.current_time(), await self._attempt(id_, check, overlap=quick)
-                passed = "" in results
-                quick = passed and trio.current_time() - began < OVERLAP_S
-                failures = 0 if passed else failures + len(results)
-                pause = max(PERIOD_S, self._count / CHECKS_PER_S)
-                if results and 0 < failures < FAILURES_TO_FAIL:
+                began, runs = trio.current_time(), await self._attempt(job, second, overlap=quick)
+                if "" in runs:
+                    verdict.passed()
+                else:
+                    for failure in runs:
+                        verdict.failed(trio.current_time(), timed_out=isinstance(failure, probe.TimedOut))
+                quick = hurries and "" in runs and trio.current_time() - began < OVERLAP_S
+                pause = check.interval_s * max(1, self._load / CHECKS_PER_S)
+                if second:
+                    job.is_dual_stack = bool(runs)
+                if runs and hurries and 0 < verdict.failures < check.failures:
                     pause = RETRY_S
-                elif results:
-                    await self._record(id_, check, services, "" if passed else results[-1])
+                elif runs and verdict.result is not Result.UNCHECKED:
+                    while not await self._record(job, second, verdict.result, failure):
+                        if trio.current_time() + REWRITE_S >= began + pause:
+                            break
+                        await trio.sleep(REWRITE_S)
                 await trio.sleep_until(began + pause)
         finally:
-            self._count -= 1
-            self.failures.pop((id_, check), None)
+            self._load -= load
+            if not second:
+                self.failures.pop((job.endpoint, check), None)
 
-    async def _attempt(self, id_: EndpointId, check: Check, *, overlap: bool) -> list[str]:
+    def _on_record(self, job: _Job, version: int) -> Result:
+        """Return the recorded result that all of a check's services share, or else UNCHECKED."""
+        endpoint = self._cluster.endpoints.get(job.endpoint)
+        found = {checkresults.result(endpoint, name, version) for name in job.services} if endpoint else set()
+        return found.pop() if len(found) == 1 else Result.UNCHECKED
+
+    async def _attempt(self, job: _Job, second: bool, *, overlap: bool) -> list[str]:
         """Run a health check, and return the result of each run: "" if it passed, or else the reason.
 
         With ``overlap``, a second run starts in parallel if the first is slow. That finds a hung backend
@@ -132,19 +171,19 @@ class Checker:
             with waiting:
                 await trio.sleep(OVERLAP_S)
             if not waiting.cancel_called:
-                results.append(await self._probe(id_, check))
+                results.append(await self._probe(job, second))
 
         waiting = trio.CancelScope()
         async with trio.open_nursery() as nursery:
             if overlap:
                 nursery.start_soon(retry)
-            results.append(await self._probe(id_, check))
+            results.append(await self._probe(job, second))
             waiting.cancel()
         return [each for each in results if each is not None]
 
-    async def _probe(self, id_: EndpointId, check: Check) -> str | None:
+    async def _probe(self, job: _Job, second: bool) -> str | None:
         """Return why the check fails, "" if it passes, or None if it could not be run."""
-        endpoint = self._cluster.endpoints.get(id_)
+        endpoint = self._cluster.endpoints.get(job.endpoint)
         network = self._cluster.networks.get(endpoint.network) if endpoint is not None else None
         if endpoint is None or network is None:
             return None
@@ -152,23 +191,32 @@ class Checker:
             endpoint.network, endpoint.host
         )
         own = next((self._cluster.endpoints[each] for each in ids), None)
+        if second and own is not None:
+            return None  # it would come from the host's own address, which network policy may deny
         try:
-            return await probe.probe(probe.route_to(network, endpoint, own), check)
+            return await probe.probe(probe.route_to(network, endpoint, own, second=second), job.check)
         except probe.NotRun as error:
             log.warning("health check not run", endpoint=endpoint.name, error=str(error), seldom=True)
             return None
 
-    async def _record(self, id_: EndpointId, check: Check, services: set[str], failure: str) -> None:
-        endpoint = self._cluster.endpoints.get(id_)
+    async def _record(self, job: _Job, second: bool, result: Result, failure: str) -> bool:
+        """Write a result into the endpoint's record if it is new. Return False if that should be retried."""
+        endpoint = self._cluster.endpoints.get(job.endpoint)
         if endpoint is None:
-            return
-        if failure:
-            self.failures[id_, check] = failure
-        else:
-            self.failures.pop((id_, check), None)
-        known = services.issubset(endpoint.failing if failure else endpoint.passing)
-        if not known and await self._write(id_, partial(_with_result, services, not failure)):
-            log.info("health changed", endpoint=endpoint.name, check=str(check), result=failure or "passes")
+            return True
+        versions = (6,) if second else (4,) if job.is_dual_stack else (4, 6)
+        if result is Result.PASSING:
+            failure = ""
+        if not second:
+            self.failures[job.endpoint, job.check] = failure
+        if all(self._on_record(job, version) is result for version in versions):
+            return True
+        if not await self._write(job.endpoint, partial(_with_result, job.services, versions, result)):
+            return False
+        address = text_ip(endpoint.ips[-1 if second else 0])
+        fields = {"endpoint": endpoint.name, "address": address, "check": str(job.check)}
+        log.info("health changed", **fields, result=failure or "passes")
+        return True
 
     async def _write(self, id_: EndpointId, change: Callable[[Endpoint], Endpoint]) -> bool:
         """Change the endpoint's record. Return False if that failed and should be retried."""
@@ -185,15 +233,10 @@ class Checker:
         return True
 
 
-def _with_result(services: set[str], passed: bool, endpoint: Endpoint) -> Endpoint:
-    passing, failing = {*endpoint.passing} - services, {*endpoint.failing} - services
-    (passing if passed else failing).update(services)
-    return msgspec.structs.replace(endpoint, passing=tuple(sorted(passing)), failing=tuple(sorted(failing)))
-
-
-def _only(services: set[str], endpoint: Endpoint) -> Endpoint:
-    return msgspec.structs.replace(
-        endpoint,
-        passing=tuple(name for name in endpoint.passing if name in services),
-        failing=tuple(name for name in endpoint.failing if name in services),
-    )
+def _with_result(
+    services: Iterable[str], versions: Collection[int], result: Result, endpoint: Endpoint
+) -> Endpoint:
+    for name in services:
+        both = [result if each in versions else checkresults.result(endpoint, name, each) for each in (4, 6)]
+        endpoint = checkresults.with_results(endpoint, {name}, both)
+    return endpoint

@@ -5,13 +5,13 @@ from typing import NamedTuple
 
 from meshd.errors import BadRequest
 from meshd.model import Service
-from meshd.services import spec
+from meshd.services import checkspec, spec
 from meshd.services.spec import Settings
 
 LABEL = "meshd.service"
 FORM = (
     "[NAME] PORT[:BACKEND_PORT]... [publish=[ADDRESS:]HOST_PORT:PORT] [https=HOST_NAME] [check=CHECK] "
-    "[affinity] [spread] [network=NETWORK]"
+    "[check-host|timeout|interval|failures|successes=VALUE] [affinity] [spread] [network=NETWORK]"
 )
 UNUSABLE = "?"  # the ``Endpoint.declares`` of a container whose label is invalid or not yet applied
 
@@ -35,7 +35,10 @@ def parse(text: str, default_name: str) -> Declaration:
     words, name = text.split(), default_name
     if _starts_with_name(words):
         name = words.pop(0)
-    ports, options = [], dict[str, list[str]](publish=[], https=[], check=[], network=[])
+    ports = []
+    options: dict[str, list[str]] = {
+        key: [] for key in ("publish", "https", "network", *checkspec.LABEL_KEYS)
+    }
     for word in words:
         key, _, value = word.partition("=")
         if _PORT.fullmatch(word):
@@ -47,7 +50,7 @@ def parse(text: str, default_name: str) -> Declaration:
     if not name or not ports:
         raise BadRequest(f"it names no {'port' if name else 'service'}", f"write {FORM}")
     wanted = Settings(
-        tuple(ports), (), tuple(options["publish"]), "".join(options["check"]), "affinity" in words
+        tuple(ports), (), tuple(options["publish"]), checkspec.from_label(options), "affinity" in words
     )._replace(https=tuple(options["https"]), spread="spread" in words)
     return Declaration(spec.parse_name(name), spec.parse_settings(wanted), "".join(options["network"]))
 
@@ -65,7 +68,7 @@ def text(name: str, settings: Settings) -> str:
     words = [name, *settings.ports]  # their order matters: health checks use the first TCP port
     words += (f"publish={each}" for each in sorted(settings.published))
     words += (f"https={each}" for each in settings.https)
-    words += [f"check={settings.check}"] if settings.check else []
+    words += checkspec.to_label(settings.check)
     return " ".join(words + ["affinity"] * settings.affinity + ["spread"] * settings.spread)
 
 
@@ -89,10 +92,10 @@ def update_flags(service: Service, wanted: Settings) -> list[str]:
         ("port", wanted.ports, service.ports),
         ("publish", sorted(wanted.published), sorted(service.published)),
         ("https", wanted.https, service.https),
-        ("check", wanted.check.split(), service.check.split()),
     ):
         if declared != has:
             flags += [word for value in declared for word in (f"--{option}", value)] or [f"--no-{option}"]
+    flags += checkspec.update_flags(service.check, wanted.check)
     if wanted.affinity != service.affinity:
         flags.append("--affinity" if wanted.affinity else "--no-affinity")
     if wanted.spread != service.spread:

@@ -1,9 +1,11 @@
 """Runs one health check against an endpoint of this host."""
 
+import functools
 import ipaddress
 import os
 import re
 import socket
+import ssl
 import struct
 from contextlib import suppress
 from typing import NamedTuple
@@ -14,10 +16,9 @@ from meshd.model import Address, Endpoint, Network, text_ip
 from meshd.plan import names
 from meshd.services.checkspec import Check
 
-TIMEOUT_S = 1.0
 CLOSE_S = 0.2  # how long a server has to close its side before the connection is reset
-# How much of a response is read and discarded, so that the server sees an orderly close.
-BODY_MAX_BYTES = 64 * 1024
+# How much of a response is read and discarded, and for how long, so that the server sees an orderly close.
+BODY_MAX_BYTES, BODY_MAX_S = 64 * 1024, 1.0
 _STATUS = re.compile(rb"HTTP/1\.[01] ([2-5][0-9]{2})[ \r\n]")
 _STATUS_BYTES = len("HTTP/1.1 200 ")
 
@@ -34,8 +35,16 @@ class NotRun(Exception):
     """This host could not start the check, which says nothing about the endpoint's health."""
 
 
-def route_to(network: Network, endpoint: Endpoint, own: Endpoint | None = None) -> Route:
-    """Choose how a health check reaches an endpoint. It uses the IPv4 address, if the endpoint has one.
+class TimedOut(str):
+    """The reason for a failure, if the endpoint gave no answer at all."""
+
+    __slots__ = ()
+
+
+def route_to(
+    network: Network, endpoint: Endpoint, own: Endpoint | None = None, *, second: bool = False
+) -> Route:
+    """Choose how a health check reaches an endpoint's first address, or its ``second`` (IPv6) one.
 
     The source is the gateway's address, so that a container on several networks replies on this network. An
     internal network has no gateway, so there the source is the name server's address.
@@ -45,7 +54,7 @@ def route_to(network: Network, endpoint: Endpoint, own: Endpoint | None = None) 
     arrives on the bridge, so in this case an IPv6 check is not bound to a device. The check is sent from the
     address of ``own``, so it cannot start while that endpoint is missing.
     """
-    ip = ipaddress.ip_address(endpoint.ips[0])
+    ip = ipaddress.ip_address(endpoint.ips[-1 if second else 0])
     if own is not None and ip.version == 6:
         return Route(str(ip), text_ip(own.ips[0]), "")
     gateways = [each.gateway for each in network.subnets if ip in ipaddress.ip_network(each.cidr)]
@@ -56,28 +65,42 @@ def route_to(network: Network, endpoint: Endpoint, own: Endpoint | None = None) 
 async def probe(route: Route, check: Check) -> str:
     """Return why the endpoint fails the check, or "" if it passes. Raises NotRun."""
     with await _socket(route) as sock:
-        deadline = trio.current_time() + TIMEOUT_S
+        deadline = trio.current_time() + check.timeout_s
         failure = await _run(sock, route, check, deadline)
-        hung = failure and trio.current_time() >= deadline
-        await _finish(sock, 0 if hung else CLOSE_S)
+        await _finish(sock, 0 if isinstance(failure, TimedOut) else CLOSE_S)
     return failure
 
 
 async def _run(sock: trio.socket.SocketType, route: Route, check: Check, deadline: float) -> str:
-    failure = f"port {check.port} does not answer within {TIMEOUT_S:g} s"
+    failure: str = TimedOut(f"port {check.port} does not answer within {check.timeout_s:g} s")
     with trio.move_on_at(deadline):
         try:
             await sock.connect((route.address, check.port))
             if not check.path:
                 return ""
-            stream = trio.SocketStream(sock)
-            failure = await _get(stream, Address(route.address, check.port), check.path)
+            stream: trio.abc.Stream = trio.SocketStream(sock)
+            if check.tls:
+                name = check.host.partition(":")[0].encode() or None
+                stream = trio.SSLStream(stream, _tls(), server_hostname=name, https_compatible=True)
+            failure = await _get(stream, Address(route.address, check.port), check)
         except OSError as error:
             return f"port {check.port}: {os.strerror(error.errno or 0).lower()}"
-        except trio.BrokenResourceError:
+        except trio.BrokenResourceError as error:
+            if isinstance(cause := error.__cause__, ssl.SSLError):
+                reason = (cause.reason or "connection closed").lower().replace("_", " ")
+                return f"port {check.port}: TLS failed ({reason})"
             return f"port {check.port}: the connection was reset"
-        await _discard_rest(stream)
+        with trio.move_on_after(BODY_MAX_S):
+            await _discard_rest(stream)
     return failure
+
+
+@functools.cache
+def _tls() -> ssl.SSLContext:
+    """Return a context that accepts any certificate. A check sends no secret, and never leaves this host."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    return context
 
 
 async def _finish(sock: trio.socket.SocketType, wait_s: float) -> None:
@@ -111,10 +134,11 @@ async def _socket(route: Route) -> trio.socket.SocketType:
     return sock
 
 
-async def _get(stream: trio.SocketStream, server: Address, path: str) -> str:
+async def _get(stream: trio.abc.Stream, server: Address, check: Check) -> str:
     """Send a GET request. Return "" for a status below 400, or else why the check fails."""
+    path, host = check.path, check.host or server
     await stream.send_all(
-        f"GET {path} HTTP/1.1\r\nHost: {server}\r\nUser-Agent: meshd\r\nConnection: close\r\n\r\n".encode()
+        f"GET {path} HTTP/1.1\r\nHost: {host}\r\nUser-Agent: meshd\r\nConnection: close\r\n\r\n".encode()
     )
     head = b""
     while len(head) < _STATUS_BYTES and (some := await stream.receive_some(_STATUS_BYTES - len(head))):
@@ -125,7 +149,7 @@ async def _get(stream: trio.SocketStream, server: Address, path: str) -> str:
     return "" if int(status[1]) < 400 else f"GET {path} returns status {int(status[1])}"
 
 
-async def _discard_rest(stream: trio.SocketStream) -> None:
+async def _discard_rest(stream: trio.abc.Stream) -> None:
     left = BODY_MAX_BYTES
     try:
         while left > 0 and (some := await stream.receive_some(left)):

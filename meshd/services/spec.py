@@ -42,7 +42,8 @@ class ServiceRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     # have the service's name as their name or alias.
     selector: tuple[Text, ...] = ()
     published: tuple[Text, ...] = ()  # [ADDRESS:]HOST_PORT[:PORT][/udp]; ADDRESS may be a subnet
-    check: Text = ""  # "tcp[:PORT]", "http[:PORT]:/PATH", or "" for none
+    # "tcp[:PORT]" or "http[s][:PORT]:/PATH" and any settings, as in "http:/up timeout=5s"; "" for none.
+    check: Text = ""
     affinity: bool = False
     https: tuple[Text, ...] = ()  # the host names under which Traefik serves the first TCP port
     spread: bool = False  # published ports use all backends, instead of preferring the called host's own
@@ -139,6 +140,8 @@ def capabilities_for(settings: Settings) -> dict[str, str]:
         found |= {
             f"{option} {each}": "port-options" for each in portranges.readable(texts) if not each.is_plain
         }
+    if checkspec.is_extended(settings.check):
+        found[f"--check '{settings.check}'"] = checkspec.CAPABILITY
     return found
 
 

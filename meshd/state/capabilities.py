@@ -13,6 +13,7 @@ from meshd.swim.members import Member, State
 
 SUPPORTED: tuple[str, ...] = (
     # One name per line. Keep names short: a gossiped suspicion carries the whole list in one datagram.
+    "checks",  # runs HTTPS health checks, and those with settings such as a timeout
     "domains",  # enforces policy rules for domains, the internet and SCTP ports
     "grants",  # does not rely on other hosts confirming grants (state/addresses/confirm.py)
     "health",  # runs health checks, and drains endpoints on another host's request

@@ -4,7 +4,7 @@ from typing import Any
 
 import click
 
-from meshctl import batch
+from meshctl import batch, checkoptions
 from meshctl.group import Group, repeatable, together
 from meshctl.listing import Column, Listing, Record
 from meshctl.output import Invocation
@@ -59,12 +59,7 @@ settings = together(  # shared by create and update
         text="Open HOST_PORT on every host, and forward it to the service's PORT. With an ADDRESS or a "
         "subnet, open it only there. Both ports can be ranges.",
     ),
-    click.option(
-        "--check",
-        metavar="tcp|http:/PATH",
-        help="Check each backend every second, on the first TCP port. tcp:PORT and http:PORT:/PATH "
-        "name another port.",
-    ),
+    checkoptions.options,
     repeatable(
         "--https",
         "https",
@@ -102,7 +97,8 @@ def create(invocation: Invocation, /, **wanted: Any) -> None:
     for key in ("https", "spread"):
         if not wanted[key]:
             del wanted[key]  # a daemon that has not been restarted since an upgrade would refuse the key
-    response = invocation.client.post("services", body={**wanted, "check": wanted["check"] or ""})
+    wanted["check"] = checkoptions.take(wanted) or ""
+    response = invocation.client.post("services", body=wanted)
     _show(invocation, created(response, f"service {response[1]['name']} already exists with these settings"))
 
 
@@ -135,8 +131,10 @@ def inspect(ctx: click.Context, names: tuple[str, ...]) -> None:
 def update(invocation: Invocation, /, name: str, **given: Any) -> None:
     """Change the settings of the service NAME. Its address stays the same.
 
-    An option replaces the whole setting: to add a port, give --port for the existing ports too.
+    An option replaces the whole setting: to add a port, give --port for the existing ports too. --check and
+    each --check-* option are separate settings.
     """
+    given["check"] = checkoptions.take(given, lambda: invocation.client.get("services", name)["check"])
     changes = {key: given[key] for key in SETTINGS if given[key] not in (None, ())}
     for option, key, empty in (
         ("select", "selector", ()),

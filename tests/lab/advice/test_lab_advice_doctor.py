@@ -3,6 +3,7 @@
 import json
 import os
 import re
+from contextlib import closing
 from pathlib import Path
 from typing import NamedTuple
 
@@ -17,7 +18,7 @@ from tests.lab.advice.breakages import nft
 from tests.lab.advice.site import Site, advised
 from tests.lab.labtools import reinstall
 from tests.support.advice import NOTICED_S, findings, new_site, printed, run, shown
-from tests.support.sockets import socket_in
+from tests.support.sockets import Server, socket_in
 
 pytestmark = pytest.mark.long
 
@@ -125,6 +126,22 @@ def test_the_printed_command_ends_the_problem_or_shows_its_cause(site, name):
         wait_for("traffic flows", NOTICED_S, lambda: site.flows(case.cuts or "web db"))
     finally:
         host.run("sh", "-c", case.undo)
+
+
+@pytest.mark.remedy("lost-backends")
+def test_the_printed_command_names_the_backend_that_a_service_has_lost(site, attach):
+    host, says = site.host, "1 of 2 backends of service blue/shop is down"
+    well, sick = (attach(each, "blue", "--label", "app=shop") for each in site.lab.hosts[:2])
+    run(host, "meshctl service create blue shop --select app=shop --port 8000 --check tcp")
+    try:
+        with closing(Server(well.ns, well.name)):
+            wait_for("doctor reports it", NOTICED_S, lambda: findings(host, says))
+            output = shown(host, findings(host, says)[0]["remedy"])
+            assert re.search(f"{sick.name} .*unhealthy.*health check", output), output
+            with closing(Server(sick.ns, sick.name)):
+                wait_for("the finding ends", NOTICED_S, lambda: not findings(host, "blue/shop"))
+    finally:
+        run(host, "meshctl service rm shop")
 
 
 def test_doctor_finds_a_change_that_sends_no_event_at_the_first_try(site):

@@ -127,6 +127,36 @@ def test_a_check_reaches_its_backend_on_every_kind_of_network(lab3, new_network,
     wait_states(host, service, **{web.name: "ready"})
 
 
+@pytest.mark.long
+@pytest.mark.parametrize("flags", ["--ipv6", "--ipv6 --internal", "--ipv6 -d bridge", "--ipv6 --host-access"])
+def test_both_families_of_an_isolated_backend_pass(lab3, new_network, attach, site, backend, flags):
+    host, network = lab3.hosts[0], new_network(*flags.split())
+    web, client = backend(host, network), attach(host, network)
+    host.json("policy", "isolate", network, "--select", "app=web", "--ingress", "--egress")
+    host.json("policy", "allow", network, "--from", client.name, "--to", "app=web")
+    service = site.create(network, check="http:/ready successes=3")
+    wait_states(host, service, **{web.name: "ready"})
+    urls = [f"http://{service['ips'][0]}/", f"http://[{service['ips'][1]}]/"]
+    wait_for("both pass", SETTLE_S, lambda: not host.get("services", service["id"])["backends"][0]["reason"])
+    host.wait_in_sync()
+    assert curl(client, *urls) == [web.name] * 2
+
+
+@pytest.mark.long
+def test_the_check_options_are_set_and_changed_one_by_one(lab3, overlay, site, backend):
+    first, second, _ = lab3.hosts
+    web = backend(second, overlay)
+    service = site.create(overlay, check="https:/ready")
+    wait_states(first, service, **{web.name: "unhealthy"})
+    for flags, check in (
+        ("--check-host a.example --check-timeout 2500ms", "https:/ready host=a.example timeout=2.5s"),
+        ("--check http:/ready --check-failures 3", "http:/ready host=a.example timeout=2.5s failures=3"),
+        ("--check tcp --check-timeout 1s", "tcp failures=3"),
+    ):
+        assert first.json("service", "update", service["id"], *flags.split())["check"] == check
+    wait_states(first, service, **{web.name: "ready"})
+
+
 @pytest.mark.parametrize("flags", ["--ipv6", "--internal"])
 def test_a_check_reaches_a_backend_that_a_policy_isolates(lab3, new_network, site, backend, flags):
     host, network = lab3.hosts[0], new_network(flags)

@@ -36,7 +36,11 @@ async def test_unusual_networks_survive_an_export(settings):
 
 async def test_unusual_policies_services_and_names_survive_an_export():
     site = await PolicySite().shop()
-    for name, more in {"host": {"selector": ["a="]}, "7": {}, "sql": {"check": "http:/a?b=1,2"}}.items():
+    for name, more in {
+        "host": {"selector": ["a="]},
+        "7": {},
+        "sql": {"check": "https:/a?b=1,2 host=a.b timeout=3s"},
+    }.items():
         await site.ok("POST", "services", {"network": "blue", "name": name, "ports": ["80"], **more})
     for each in ("name:host", "7", "name:sql", "name:1.2", "_a", "a=", "a=b:c/d@e", "a" + ".a" * 31, "*"):
         await site.isolate(select=each, audit=len(each) % 2 == 0)

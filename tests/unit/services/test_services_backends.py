@@ -44,9 +44,9 @@ class Site:
     async def probe(self, route, check):
         self.probes.append((route.address, check))
         if delay := self.delay(route.address):
-            await trio.sleep(min(delay, probe.TIMEOUT_S))
-            if delay > probe.TIMEOUT_S:
-                return "no answer"
+            await trio.sleep(min(delay, check.timeout_s))
+            if delay > check.timeout_s:
+                return probe.TimedOut("no answer")
         result = self.results.get(route.address, "")
         if isinstance(result, Exception):
             raise result
@@ -95,7 +95,7 @@ async def test_each_host_checks_its_own_backends_and_writes_only_changes(autojum
         assert site.states() == ["ready", "unhealthy"]
         assert len(site.two.disk.batches) == written + 1
         site.fails(site.web2, "")
-        await trio.sleep(checker.PERIOD_S)
+        await trio.sleep(1)
         assert site.states() == ["ready", "ready"]
 
 

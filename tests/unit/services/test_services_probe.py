@@ -1,10 +1,15 @@
 """One health check, against servers on loopback."""
 
+import ssl
 from contextlib import asynccontextmanager
+from datetime import UTC, datetime
 from ipaddress import ip_address
 
 import pytest
 import trio
+from cryptography import x509
+from cryptography.hazmat.primitives.asymmetric import ed25519
+from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
 from meshd.model import Endpoint, Network, Subnet
 from meshd.plan.names import NAME_SERVERS
@@ -15,11 +20,13 @@ LOOPBACK = probe.Route("127.0.0.1", "127.0.0.1", "lo")
 
 
 @asynccontextmanager
-async def server(*pieces, hangs=False):
+async def server(*pieces, hangs=False, tls=None):
     """Answer each request with these pieces. Yields the port and the requests."""
     requests = []
 
     async def answer(stream):
+        if tls:
+            stream = trio.SSLStream(stream, tls, server_side=True, https_compatible=True)
         requests.append(await stream.receive_some())
         for piece in pieces if requests[-1] else ():
             await stream.send_all(piece)
@@ -54,11 +61,40 @@ async def test_an_http_check_passes_below_status_400(pieces, failure):
     assert [each.split(b"\r\n")[0] for each in requests] == [b"GET /ready HTTP/1.1"]
 
 
-async def test_a_silent_server_passes_a_tcp_check_but_not_an_http_check(monkeypatch):
+async def test_a_silent_server_passes_a_tcp_check_but_not_an_http_check():
     async with server(hangs=True) as (port, _):
         assert await probe.probe(LOOPBACK, Check(port, "")) == ""
-        monkeypatch.setattr(probe, "TIMEOUT_S", 0.05)
-        assert "does not answer within" in await probe.probe(LOOPBACK, Check(port, "/"))
+        found = await probe.probe(LOOPBACK, Check(port, "/", timeout_s=0.05))
+    assert isinstance(found, probe.TimedOut)
+    assert found.endswith("does not answer within 0.05 s")
+
+
+@pytest.fixture
+def certified(tmp_path):
+    """A server's TLS context with an expired, self-signed certificate, and the names that clients ask for."""
+    key, name = ed25519.Ed25519PrivateKey.generate(), x509.Name.from_rfc4514_string("CN=other.example")
+    past = datetime(2020, 1, 1, tzinfo=UTC)
+    certificate = x509.CertificateBuilder(name, name, key.public_key(), 1, past, past).sign(key, None)
+    secret = key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
+    (tmp_path / "server.pem").write_bytes(secret + certificate.public_bytes(Encoding.PEM))
+    context, names = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), []
+    context.load_cert_chain(tmp_path / "server.pem")
+    context.sni_callback = lambda _socket, name, _context: names.append(name)
+    return context, names
+
+
+@pytest.mark.parametrize(("host", "name"), [("shop.example:8443", "shop.example"), ("", None)])
+async def test_an_https_check_names_the_host_and_accepts_any_certificate(certified, host, name):
+    context, names = certified
+    async with server(b"HTTP/1.1 503 Busy\r\n\r\n", tls=context) as (port, requests):
+        found = await probe.probe(LOOPBACK, Check(port, "/", tls=True, host=host, timeout_s=30))
+    assert (found, names) == ("GET / returns status 503", [name])
+    assert f"\r\nHost: {host or f'127.0.0.1:{port}'}\r\n".encode() in requests[0]
+
+
+async def test_an_https_check_of_a_plain_server_says_that_tls_failed():
+    async with server(b"HTTP/1.1 400 Bad Request\r\n\r\n") as (port, _):
+        assert "TLS failed (" in await probe.probe(LOOPBACK, Check(port, "/", tls=True, timeout_s=30))
 
 
 async def test_a_good_status_counts_even_if_the_body_never_ends():
