@@ -13,6 +13,7 @@ from meshd.services import checkspec, spec
 from meshd.services.checker import Checker, Checks
 from meshd.services.checkspec import Check
 from meshd.services.table import Backend, ServiceTable
+from meshd.state import checkresults
 
 
 class _Question(msgspec.Struct, frozen=True):
@@ -47,7 +48,7 @@ async def failures(cluster: Cluster, service: Service, backends: Iterable[Backen
     hosts = {
         each.id: each.endpoint.host
         for each in backends
-        if each.state == "unhealthy" and service.name in each.endpoint.failing
+        if each.state == "unhealthy" and service.name in checkresults.failed(each.endpoint)
     }
     found, _ = await queries.gather(
         hosts, lambda id_: queries.ask(cluster, hosts[id_], QUERY, _Question(id_, service.name))

@@ -39,6 +39,14 @@ def result(endpoint: Endpoint, service: str, version: int = 4) -> Result:
     return first
 
 
+def failed(endpoint: Endpoint) -> Sequence[str]:
+    """Return the services whose check fails or times out at the endpoint's first address."""
+    if not endpoint.check_details:
+        return endpoint.failing
+    slow = (name for name in map(_name, endpoint.check_details) if result(endpoint, name) is Result.SLOW)
+    return sorted((*endpoint.failing, *slow))
+
+
 def with_results(endpoint: Endpoint, services: Collection[str], results: Sequence[Result]) -> Endpoint:
     """Return the record with the results of these services' check: one for each IP version, IPv4 first."""
     first, last = results[0], results[-1]

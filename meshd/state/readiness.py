@@ -129,8 +129,8 @@ _BEST: _Rank = (0, 0)
 def overall(endpoint: Endpoint) -> Readiness:
     """Return the endpoint's readiness across all services: one failing health check makes it unhealthy."""
     found = _own(endpoint)
-    if found is READY and endpoint.failing:
-        return Readiness("unhealthy", f"it fails the health check of service {', '.join(endpoint.failing)}")
+    if found is READY and (failed := checkresults.failed(endpoint)):
+        return Readiness("unhealthy", f"it fails the health check of service {', '.join(failed)}")
     return found
 
 

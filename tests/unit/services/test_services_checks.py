@@ -8,13 +8,14 @@ from msgspec.structs import replace
 
 from meshd.errors import BadRequest, Conflict
 from meshd.model import Rank, text_ip
-from meshd.services import drain, labelspec, manage, probe
+from meshd.services import drain, health, labelspec, manage, probe
 from meshd.services.checker import Checker
 from meshd.services.monitor import LOST_BACKENDS, NO_BACKENDS, Monitor
 from meshd.services.spec import ServiceRequest, ServiceUpdate
 from meshd.services.table import ServiceTable
 from meshd.services.trouble import LASTING_S, STEADY_S
 from meshd.services.verdict import SLOW_MAX_S
+from meshd.state import readiness
 from meshd.state.checkresults import Result, result
 from tests.support.attaching import ask, made
 from tests.support.world import World, attach
@@ -116,6 +117,17 @@ async def test_busy_backends_are_the_last_resort_until_they_count_as_hung(autoju
         assert shop.alarms() == ["service blue/shop has no ready backend"]
         await trio.sleep(SLOW_MAX_S)
         assert shop.active() == []
+
+
+async def test_dns_and_trace_treat_a_busy_backend_as_unhealthy(autojump_clock, monkeypatch):
+    async with running(monkeypatch, 2) as shop:
+        shop.set(0, HANGS)
+        await trio.sleep(3)
+        host, table = shop.host, shop.host.part(ServiceTable)
+        chosen = readiness.replicas(host.endpoints.values(), host.networks, readiness.Reach())
+        assert [each.name for each in chosen] == ["shop1"]
+        found = await health.failures(host, table[shop.id], table.backends(shop.id))
+        assert found == {shop.backends[0].id: "no answer"}
 
 
 async def test_a_backend_that_has_refused_is_no_last_resort(autojump_clock, monkeypatch):
