@@ -73,7 +73,7 @@ class Starts:
         question = msgspec.structs.replace(question, installation=question.installation.verified())
         if verb == "hold":
             ids = filter(CONTAINER_ID.fullmatch, question.containers)
-            self.turns.hold(ContainerFiles(question.installation, id_) for id_ in ids)
+            self.turns.hold((ContainerFiles(question.installation, id_) for id_ in ids), booting=not is_up)
             return []
         found = await trio.to_thread.run_sync(survey, question, self.turns.held())
         return [msgspec.json.encode(found).decode()]

@@ -27,6 +27,8 @@ POLL_S = 0.001
 TURN_S = 5.0  # the longest turn; the usual one ends within 0.1 s, when the container has its addresses
 # How soon a start must leave a trace. Before version 28, `docker inspect` opens the file too, without one.
 TRACE_S = 0.03
+RUSH_TRACE_S = 0.5  # the same at boot and while starts are queued, when the host is busy
+BOOT_S = 30.0  # how long after dockerd's boot the first container may start
 STOPPING_S = 10.0  # how long dockerd may call a container running after it has deleted one of its endpoints
 REVIEW_S = 30.0  # how often to drop the leases of containers that were removed
 
@@ -74,10 +76,13 @@ class Turns:
         self._leases: dict[str, _Lease] = {}
         self._queue: dict[str, None] = {}  # the containers that wait for a turn, in order of arrival
         self._current = ""  # the container that has its turn
+        self._rush_until = -math.inf  # until when RUSH_TRACE_S applies
         self._wake = trio.Event()
 
-    def hold(self, containers: Iterable[ContainerFiles]) -> None:
+    def hold(self, containers: Iterable[ContainerFiles], *, booting: bool = False) -> None:
         """Make these containers wait for their turn when they start, if their files allow leases."""
+        if booting:
+            self._rush_until = trio.current_time() + BOOT_S
         for files in containers:
             with contextlib.suppress(OSError):
                 if not files.saved().automatic_networks() or files.id in (self._current, *self._queue):
@@ -97,6 +102,8 @@ class Turns:
     def finish(self, container: str) -> None:
         """End a container's turn, because it has requested all its addresses."""
         self._drop(container)
+        if self._queue:
+            self._rush_until = trio.current_time() + TURN_S
         self._wake.set()
 
     def _drop(self, container: str) -> None:
@@ -154,9 +161,10 @@ class Turns:
         if self._current:
             lease = self._leases[self._current]
             files, age = lease.files, trio.current_time() - lease.released_at
+            patience_s = RUSH_TRACE_S if lease.released_at < self._rush_until else TRACE_S
             if age > TURN_S or files.is_running():
                 self._drop(self._current)
-            elif age > TRACE_S and not files.traced_ns():
+            elif age > patience_s and not files.traced_ns():
                 self._current = ""  # it was no start, or the start has failed
         if not self._current and self._queue:
             self._current = next(iter(self._queue))

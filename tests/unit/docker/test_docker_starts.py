@@ -175,3 +175,26 @@ async def test_an_inspection_holds_up_no_container(tmp_path, nursery, monkeypatc
         gate.open(name)
         await until(lambda count=count: len(gate.passed) == count)
     assert gate.passed == ["web", "db", "web"]
+
+
+@pytest.mark.parametrize("rush", ["boot", "queued starts"])
+async def test_a_start_that_is_slow_to_leave_a_trace_keeps_its_turn_in_a_rush(
+    tmp_path, nursery, monkeypatch, rush
+):
+    for name in ("TRACE_S", "RUSH_TRACE_S", "TURN_S"):
+        monkeypatch.setattr(turns, name, 60)
+    gate = Gate(DataDir(tmp_path), nursery, "first", "web", "db")
+    gate.open("first")
+    await until(lambda: gate.passed)
+    if rush == "boot":
+        gate.turns.hold([], booting=True)
+        gate.turns.finish(id_of("first"))
+    gate.open("web")
+    await until(lambda: "web" in gate.passed or id_of("web") in gate.turns._queue)
+    gate.turns.finish(id_of("first"))
+    await until(lambda: "web" in gate.passed)
+    monkeypatch.setattr(turns, "TRACE_S", 0)
+    gate.open("db")
+    await trio.sleep(0.05)
+    assert gate.passed == ["first", "web"]
+    gate.running.cancel()
