@@ -133,8 +133,9 @@ class Checker:
                 if "" in runs:
                     verdict.passed()
                 else:
-                    for failure in runs:
-                        verdict.failed(trio.current_time(), timed_out=isinstance(failure, probe.TimedOut))
+                    for run in runs:
+                        verdict.failed(trio.current_time(), timed_out=isinstance(run, probe.TimedOut))
+                        failure = str(run)  # msgspec encodes no subclass of str
                 quick = hurries and "" in runs and trio.current_time() - began < OVERLAP_S
                 pause = check.interval_s * max(1, self._load / CHECKS_PER_S)
                 if second:
