@@ -9,14 +9,12 @@ import json
 import os
 import random
 import re
-import signal
 import statistics
 import threading
 import time
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
 from pathlib import Path
 from typing import NamedTuple
 
@@ -25,6 +23,7 @@ import pytest
 from meshctl.lab.cluster import Lab
 from meshctl.lab.host import Host, wait_for
 from tests.lab.labtools import Attached, no_ping_is_lost
+from tests.support.faults import FAULTS
 
 SOAK_S = float(os.environ.get("MESHD_SOAK_S", "3600" if os.environ.get("MESHD_SOAK") == "1" else "60"))
 SEED = int(os.environ.get("MESHD_SEED", "1"))
@@ -40,12 +39,6 @@ SAMPLES_MIN = 8  # the second and the last quarter of the samples are compared
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(2 * SOAK_S + 900)]
 
-DROPPING = """
-table inet faulty {
-  chain in { type filter hook input priority -300; %s; }
-}
-"""
-
 
 class Sample(NamedTuple):
     """What a daemon holds."""
@@ -59,72 +52,6 @@ def sample(host: Host) -> Sample:
     found = re.search(r"VmRSS:\s+(\d+)", status)
     assert found is not None
     return Sample(int(found[1]), len(os.listdir(f"/proc/{host.pid}/fd")))
-
-
-# --- faults ---------------------------------------------------------------------------------------------------
-@contextmanager
-def killed(host: Host) -> Iterator[None]:
-    host.kill()
-    yield
-    host.start()
-
-
-@contextmanager
-def stopped(host: Host) -> Iterator[None]:
-    host.stop()
-    yield
-    host.start()
-
-
-@contextmanager
-def frozen(host: Host) -> Iterator[None]:
-    os.kill(host.pid, signal.SIGSTOP)
-    try:
-        yield
-    finally:
-        os.kill(host.pid, signal.SIGCONT)
-
-
-@contextmanager
-def without_its_card(host: Host) -> Iterator[None]:
-    host.run("ip", "link", "set", "eth0", "down")
-    yield
-    host.run("ip", "link", "set", "eth0", "up")
-
-
-def dropping(rule: str) -> Callable[[Host], "contextmanager[None]"]:
-    @contextmanager
-    def fault(host: Host) -> Iterator[None]:
-        assert host.run("nft", DROPPING % rule).returncode == 0
-        yield
-        host.run("nft", "delete", "table", "inet", "faulty")
-
-    return fault  # type: ignore[return-value]
-
-
-def by_hand(*command: str) -> Callable[[Host], "contextmanager[None]"]:
-    @contextmanager
-    def fault(host: Host) -> Iterator[None]:
-        host.run("sh", "-c", " ".join(command))
-        yield
-
-    return fault  # type: ignore[return-value]
-
-
-FIRST_OURS = "$(ip -br link | sed -n 's/^\\(%s[0-9a-f]\\{8\\}\\)[ @].*/\\1/p' | head -n 1)"
-FAULTS = {
-    "kill -9": killed,
-    "restart": stopped,
-    "SIGSTOP": frozen,
-    "card down": without_its_card,
-    "UDP cut": dropping("udp dport 7947 drop"),
-    "all cut": dropping("meta l4proto { tcp, udp } th dport 7947 drop"),
-    "a fifth lost": dropping("udp dport 7947 numgen random mod 100 < 20 drop"),
-    "tables flushed": by_hand("nft flush ruleset"),
-    "rows gone": by_hand("bridge fdb flush dev", FIRST_OURS % "mv"),
-    "tunnel gone": by_hand("ip link del", FIRST_OURS % "mv"),
-    "bridge gone": by_hand("ip link del", FIRST_OURS % "mo"),
-}
 
 
 class Tenant:
