@@ -22,6 +22,7 @@ from meshd.endpoints.detach import detach
 from meshd.errors import BadRequest, Conflict, MeshdError, NotFound
 from meshd.model import DockerNetwork, EndpointId, Item, Key, Kind, Subnet, Version
 from meshd.networks import networks
+from meshd.networks.ensure import creating
 from meshd.networks.removal import remove_network
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.tables import Tables
@@ -111,9 +112,10 @@ async def ensure(cluster: Cluster, docker_id: str) -> Item:
     if (item := network_of(cluster, docker_id)) is not None:
         return item
     async with cluster.locks.docker:
-        item, binding = network_of(cluster, docker_id), bound(cluster, docker_id)
-        if item is None and binding is not None:
-            item = await networks.create_network(cluster, _asked(binding))
+        if (binding := bound(cluster, docker_id)) is not None:
+            asked = _asked(binding)
+            async with creating(cluster, asked, " ".join(sorted(asked.subnets))):
+                item = network_of(cluster, docker_id) or await networks.create_network(cluster, asked)
     if item is None:
         raise NotFound(f"Docker network {docker_id[:SHORT_ID]} was removed in the meantime")
     return item
@@ -200,11 +202,12 @@ async def bind(cluster: Cluster, wanted: CreateArguments) -> Item:
             await _keep(cluster, wanted, item, "")
             return item
         asked = read(wanted)
-        there = with_subnets(cluster, asked.subnets)
-        if there is not None:
-            check_fit(networks.facts(there), wanted)
-            check_kind(networks.facts(there), asked, wanted.options)
-        item = there or await networks.create_network(cluster, asked)
+        async with creating(cluster, asked, " ".join(sorted(asked.subnets))):
+            there = with_subnets(cluster, asked.subnets)
+            if there is not None:
+                check_fit(networks.facts(there), wanted)
+                check_kind(networks.facts(there), asked, wanted.options)
+            item = there or await networks.create_network(cluster, asked)
         try:
             await _keep(cluster, wanted, item, msgspec.json.encode(asked).decode())
         except BaseException:

@@ -28,7 +28,7 @@ from meshd.endpoints.request import Attached, CheckedRequest
 from meshd.errors import BadRequest, Conflict, InUse, KernelError, MeshdError
 from meshd.kernel.devices.links import PeerSpec
 from meshd.model import Attachment, Endpoint, EndpointId, Item, Kind, Network, text_id, text_mac
-from meshd.networks import encryption, networks
+from meshd.networks import encryption, networks, twins
 from meshd.networks.removal import keep_if_in_use
 from meshd.plan import lanroutes, names
 from meshd.runtime.cluster import Cluster
@@ -56,6 +56,7 @@ async def attach(cluster: Cluster, wanted: CheckedRequest) -> Attached:
         raise BadRequest(what, "send the request to the daemon on the namespace's host")
     place = place_of(request.netns.cookie, request.ifname, wanted.owner)
     async with cluster.locks.place(place):
+        await twins.wait_for_isolations(cluster, request.network)
         network = networks.resolve(cluster, request.network)
         await inherited.refresh(cluster, [*cluster.attachments.at(cluster.boot_id, place)])
         for there in cluster.attachments.at(cluster.boot_id, place):

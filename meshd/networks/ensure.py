@@ -4,20 +4,24 @@ Configuration management tools request the same network repeatedly, and on sever
 state/networks/matching.py decides whether an existing network matches the request.
 """
 
+from contextlib import AbstractAsyncContextManager, nullcontext
+
 import trio
 
 from meshd.alarms import AlarmKind
-from meshd.errors import Conflict, Unavailable
-from meshd.model import Item
+from meshd.errors import Conflict, NotFound, Unavailable
+from meshd.model import Item, Kind, NetworkId
 from meshd.networks import networks
 from meshd.networks.adopted import give_name
 from meshd.networks.removal import remove_network
 from meshd.runtime.cluster import Cluster
+from meshd.runtime.clusterlock import ClusterLock
 from meshd.runtime.tables import Tables
 from meshd.state.networks.matching import differences
-from meshd.state.networks.request import BUILTIN_NAMES, NetworkRequest
+from meshd.state.networks.request import BUILTIN_NAMES, KIND_OF_DRIVER, NetworkRequest
 
-# How long to wait for news that another host created a network of the same name. Gossip takes a few ms.
+# How long to wait for news that another host created a network of the same name without the lock, as earlier
+# versions do. Gossip takes a few ms.
 TWIN_S = 0.1
 # Only for a network younger than this does meshd wait for news of another one with the same name. The value
 # is generous, to allow for clock skew.
@@ -35,7 +39,7 @@ async def ensure_network(cluster: Cluster, request: NetworkRequest) -> tuple[Ite
     there, new = _named(cluster, request.name), False
     if there is None:
         try:
-            there, new = await networks.create_network(cluster, request), True
+            there, new = await create_once(cluster, request), True
         except Conflict:
             there = _named(cluster, request.name)  # a concurrent request may have created it
             if there is None:
@@ -46,7 +50,7 @@ async def ensure_network(cluster: Cluster, request: NetworkRequest) -> tuple[Ite
     if _may_have_duplicates(cluster, there):
         await trio.sleep(TWIN_S)
         first = _named(cluster, request.name)
-        if first is not None and first.id != there.id and (not new or await _gave_way(cluster, there)):
+        if first is not None and first.id != there.id and (not new or await _gave_way(cluster, there, first)):
             there, new = first, False
     differing = [] if new else differences(networks.facts(there), request)
     if differing:
@@ -58,21 +62,34 @@ async def ensure_network(cluster: Cluster, request: NetworkRequest) -> tuple[Ite
     return there, new
 
 
+async def create_once(cluster: Cluster, request: NetworkRequest, network_id: NetworkId | None = None) -> Item:
+    """Create a network like networks.create_network, after any other host that is creating the same name."""
+    async with creating(cluster, request, request.name):
+        return await networks.create_network(cluster, request, network_id=network_id)
+
+
+def creating(cluster: Cluster, request: NetworkRequest, identity: str) -> AbstractAsyncContextManager[None]:
+    """Return the lock for creating the network that ``identity`` stands for. A bridge network needs none."""
+    if KIND_OF_DRIVER.get(request.driver) != Kind.NETWORK:
+        return nullcontext()
+    return cluster.part(ClusterLock).held(f"network {identity}")
+
+
 def _may_have_duplicates(cluster: Cluster, there: Item) -> bool:
     """Return whether another host may have created a network with the same name at the same time."""
     young = abs(cluster.wall_ms() - networks.facts(there).created_ms) < YOUNG_MS
     return young and not networks.is_local(there) and len(cluster.alive()) > 1
 
 
-async def _gave_way(cluster: Cluster, made: Item) -> bool:
-    """Remove the network ``made``, because another host created one of the same name at the same time.
+async def _gave_way(cluster: Cluster, made: Item, first: Item) -> bool:
+    """Merge the network ``made`` into ``first``, which another host created at the same time.
 
     Returns False, and removes nothing, if ``made`` already has endpoints.
     """
     try:
-        await remove_network(cluster, made.id.hex())
-    except Conflict:
-        return False
+        await remove_network(cluster, made.id.hex(), into=first.id)
+    except (Conflict, NotFound):
+        return made.id not in cluster.networks
     return True
 
 

@@ -81,7 +81,7 @@ def resolve(tables: Tables, name_or_id: str) -> Item:
     if named is not None and named in tables.networks:
         return by_id(tables, named)
     try:
-        return lookup.resolve(name_or_id, live(tables))
+        return by_id(tables, lookup.resolve(name_or_id, tables.networks))
     except NotFound as error:
         item = _unreadable(tables, name_or_id)
         if item is None and (adopted := [tables.networks[id_] for id_ in nameless(tables)]):

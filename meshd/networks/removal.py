@@ -5,6 +5,9 @@ higher version, marked ``removing``, so that the network accepts no new endpoint
 network's last endpoint disappear then writes a new tombstone. The restored record and the tombstones are
 computed from the records that they replace, so hosts that act concurrently write identical ones.
 
+A network that was merged into its twin (twins.py) is restored without the mark, because no operator asked for
+its removal.
+
 The endpoints that connect the hosts themselves to a Kubernetes network do not prevent its removal. Each host
 releases its endpoint when it learns of the removal (endpoints/hostaccess.py), so a host that is down does not
 block the removal.
@@ -33,8 +36,11 @@ A removal therefore wins over every update, even one that the removing host had 
 HOSTS_NAMED = 5  # hosts listed in one error message
 
 
-async def remove_network(cluster: Cluster, name_or_id: str) -> Item:
-    """Remove a network without endpoints. Raises NotFound, BadRequest, or Conflict naming its users."""
+async def remove_network(cluster: Cluster, name_or_id: str, *, into: NetworkId = b"") -> Item:
+    """Remove a network without endpoints. Raises NotFound, BadRequest, or Conflict naming its users.
+
+    ``into`` is the twin that takes over the network's policy and services.
+    """
     if name_or_id in BUILTIN_NAMES:
         raise BadRequest(f"network {name_or_id} cannot be removed: it always exists")
     async with cluster.locks.planning:
@@ -51,8 +57,14 @@ async def remove_network(cluster: Cluster, name_or_id: str) -> Item:
                 f"detach them first; {shell.meshctl('endpoint', 'ls', '--network', name)} lists them",
                 users,
             )
+        tombstone = _tombstone(item)
+        if into:
+            networks.by_id(cluster, into)  # raises if the twin was removed meanwhile
+            # The body differs from that of a concurrent removal, so the version must differ too.
+            version = Version(0, tombstone.version.counter + 1, cluster.me)
+            tombstone = msgspec.structs.replace(tombstone, version=version, body=Removed(name, into=into))
         with cluster.locks.closing(item.id, name):
-            await cluster.commit([_tombstone(item)])
+            await cluster.commit([tombstone])
     return item
 
 
@@ -78,7 +90,7 @@ def _tombstone(item: Item) -> Item:
 
 
 async def keep_if_in_use(cluster: Cluster, before: Item) -> bool:
-    """Restore a removed network as ``removing`` if this host has an endpoint on it. Return True if it did.
+    """Restore a removed network if this host has an endpoint on it. Return True if it did.
 
     Call when a tombstone has replaced the network's live record ``before``.
     """
@@ -94,7 +106,10 @@ async def keep_if_in_use(cluster: Cluster, before: Item) -> bool:
     # Subnets that were added later are stored in grants, so keep them out of the network's record.
     added = {subnet for grant in cluster.grants.opened(before.id) for subnet in grant.opens}
     subnets = tuple(subnet for subnet in before.body.subnets if subnet not in added)
-    kept = msgspec.structs.replace(before.body, subnets=subnets, removing=True)
+    merged = isinstance(now.body, Removed) and bool(now.body.into)
+    kept = msgspec.structs.replace(before.body, subnets=subnets, removing=before.body.removing or not merged)
+    if not kept.removing:  # differ from the record of an earlier version, which sets the mark regardless
+        version = version._replace(counter=version.counter + 1)
     await _follow_up(cluster, msgspec.structs.replace(before, version=version, body=kept))
     return True
 

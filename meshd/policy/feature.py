@@ -13,6 +13,7 @@ from meshd.policy.recorder import Recorder
 from meshd.policy.records import Policies
 from meshd.policy.routes import ROUTES
 from meshd.policy.served import owner_labels, served
+from meshd.policy.twins import Merger
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.hooks import Hooks, Job
 from meshd.services.dataplane import DataPlane
@@ -21,7 +22,11 @@ from meshd.state.store import Change
 
 
 def _hooks(cluster: Cluster) -> Hooks:
-    policies, recorder = Policies(), Recorder(cluster)
+    policies, recorder, merger = Policies(), Recorder(cluster), Merger(cluster)
+
+    def entry_changed(change: Change) -> None:
+        _publish(cluster, change)
+        merger.record_changed(change)
 
     def index_service(change: Change) -> None:
         if isinstance(now := change.body, Service):
@@ -40,16 +45,17 @@ def _hooks(cluster: Cluster) -> Hooks:
         return "" if error is None else error.what
 
     return Hooks(
-        parts=[policies, Editor(cluster, policies), recorder],
+        parts=[policies, Editor(cluster, policies), recorder, merger],
         index={
             **dict.fromkeys(records.KINDS, policies.follow),
             **dict.fromkeys((Kind.SERVICE, Kind.LOCAL_SERVICE), index_service),
         },
         on_record={
-            **dict.fromkeys(records.KINDS, partial(_publish, cluster)),
+            **dict.fromkeys(records.KINDS, entry_changed),
+            **dict.fromkeys((Kind.NETWORK, Kind.LOCAL_NETWORK, Kind.SERVICE), merger.record_changed),
             **dict.fromkeys((Kind.ENDPOINT, Kind.LOCAL_ENDPOINT), recorder.endpoint_changed),
         },
-        tasks=[recorder.run],
+        tasks=[recorder.run, merger.run],
         jobs=[
             Job(partial(enforceable.update_alarms, cluster, policies)),
             Job(partial(barrier.update_alarm, cluster)),

@@ -189,10 +189,14 @@ class Streams:
     # --- outgoing streams -----------------------------------------------------------------------------------
     async def sync(self, peer: HostId, address: Address) -> None:
         """Exchange all differing records with ``peer`` over TCP, and tell the gossip core the outcome."""
+        await self.exchange(peer, address)
+
+    async def exchange(self, peer: HostId, address: Address) -> bool:
+        """Run ``sync``, and return whether this host has received all of the peer's records."""
         ok = False
         try:
             if self._answered[peer] > 0:
-                return  # the peer has already opened a sync with this host, and one sync updates both hosts
+                return False  # the peer has already opened a sync, and one sync updates both hosts
             async with self._open(peer, address) as conversation:
                 # Register this sync only after the connection is up. While it is registered, this host may
                 # reject a sync from the peer as a duplicate. So registering earlier would block both syncs
@@ -210,6 +214,7 @@ class Streams:
             self._opened.discard(peer)
             self._node.sync_ended(peer, ok, self._gossip.now())
             self._gossip.pump()
+        return ok
 
     async def fetch(self, peer: HostId, address: Address, keys: Sequence[Key]) -> None:
         """Fetch records that are too large for a datagram from ``peer``, over TCP."""

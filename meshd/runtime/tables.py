@@ -1,7 +1,7 @@
 """The lookup tables that are derived from the store. A function that only reads them takes ``Tables``."""
 
 from abc import ABC, abstractmethod
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Set
 
 import msgspec
 import structlog
@@ -23,6 +23,7 @@ from meshd.model import (
     text_first,
     text_id,
 )
+from meshd.plan import names
 from meshd.plan.publish import Published
 from meshd.runtime.reports import SubnetsChanged
 from meshd.state.addresses.grants import GrantBook
@@ -49,7 +50,7 @@ class Tables(ABC):
     def __init__(self, me: HostId, store: Store, own_vtep: bytes) -> None:
         self.me = me
         self.store = store
-        self.networks = NetworkIndex()
+        self.networks = NetworkIndex(self._in_use)
         self.claims = Claims()  # the names, VNIs and subnets that networks use
         self.grants = GrantBook()  # which host owns which addresses
         self.usage = Usage()  # which addresses are in use
@@ -85,6 +86,20 @@ class Tables(ABC):
     def host_names(self, hosts: Iterable[HostId]) -> str:
         """Name the first few of ``hosts`` and count the rest, for a message."""
         return text_first(sorted(map(self.host_name, hosts)), HOSTS_NAMED)
+
+    def has_containers(self, network: NetworkId, host: HostId | None = None) -> bool:
+        """Return whether a network has endpoints, on one host or on any. --host-access does not count."""
+        ids = self.endpoints.on(network) if host is None else self.endpoints.at(network, host)
+        return any(self.endpoints[id_].ifname != names.host(network) for id_ in ids)
+
+    def _in_use(self, twins: Set[NetworkId]) -> set[NetworkId]:
+        """Return those of the networks with one name that are in use.
+
+        Against a host-local network, only this host's endpoints count: its containers must not change
+        networks because other hosts use the same name.
+        """
+        local = any(self.store.get(Kind.LOCAL_NETWORK, id_) for id_ in twins)
+        return {id_ for id_ in twins if self.has_containers(id_, self.me if local else None)}
 
     def host_name(self, host: HostId) -> str:
         """Return an unambiguous name for a host, for use in messages and commands.

@@ -8,7 +8,7 @@ import msgspec
 
 from meshd.addresses import obtain, space
 from meshd.errors import BadRequest, Conflict, NotFound
-from meshd.model import ID_BYTES, Item, Kind, Service
+from meshd.model import ID_BYTES, Item, Kind, NetworkId, Service
 from meshd.networks import encryption, networks, peer_waits
 from meshd.plan import portranges
 from meshd.plan.portranges import PortRange
@@ -61,6 +61,18 @@ async def create(cluster: Cluster, request: ServiceRequest, source: Source = rec
                 f"change it with: meshctl service update {facts.name}/{name}",
             )
     return Outcome(id_, False, [])
+
+
+async def copy(cluster: Cluster, service: Service, network: NetworkId) -> Item:
+    """Copy a service to another network, unless that has one of the same name. Return its record.
+
+    The published ports are not checked, because the original has them. Raises as ``create``.
+    """
+    async with cluster.locks.services:
+        item, settings = networks.by_id(cluster, network), spec.settings_of(service)
+        spec.check_network(networks.facts(item), settings)
+        await _write_new(cluster, item, service.name, settings, records.source_of(service))
+        return _record(cluster, service_id(network, service.name))
 
 
 async def update(cluster: Cluster, name: str, changes: ServiceUpdate) -> Outcome:

@@ -10,6 +10,7 @@ from meshd.http.route import Call, Made, Query, Route
 from meshd.model import text_id, text_ip
 from meshd.networks import networks
 from meshd.runtime.cluster import Cluster
+from meshd.runtime.clusterlock import ClusterLock
 from meshd.services import labelspec, manage
 from meshd.services.declarations import Declarations
 from meshd.services.spec import ServiceRequest, ServiceUpdate
@@ -118,7 +119,8 @@ async def _create_service(call: Call, body: ServiceRequest) -> Made[ServiceShape
     """Create a service.
 
     If it already exists with these settings, the status is 200. If it exists with others, it is 409."""
-    outcome = await manage.create(call.cluster, body)
+    async with call.cluster.part(ClusterLock).held(f"service {body.name.lower()}"):
+        outcome = await manage.create(call.cluster, body)
     return Made(show(call.cluster, outcome.id, outcome.warnings), outcome.changed)
 
 

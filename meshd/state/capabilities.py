@@ -17,6 +17,7 @@ SUPPORTED: tuple[str, ...] = (
     "domains",  # enforces policy rules for domains, the internet and SCTP ports
     "grants",  # does not rely on other hosts confirming grants (state/addresses/confirm.py)
     "health",  # runs health checks, and drains endpoints on another host's request
+    "locks",  # can be the arbiter of cluster-wide locks (runtime/clusterlock.py)
     "policy",  # enforces network policy, and withdraws policy records that an expelled host wrote
     "port-options",  # knows services' port ranges, --publish with an address, and --spread
     "services",  # balances connections to services, and publishes their ports

@@ -1,16 +1,16 @@
 """Resolves the names and ids that users type for networks and hosts, and assigns display names.
 
-During a partition, each side may create a network with the same name. After the partition heals, the network
-with the lower id keeps the name on every host. The other is displayed as ``name~ab12``, and can be referred
-to by that name.
+During a partition, each side may create a network with the same name. Such networks are twins
+(networks/twins.py). One of them keeps the name. The others are displayed as ``name~ab12``, and can be
+referred to by that name.
 """
 
 import difflib
 import string
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence, Set
 
 from meshd.errors import Conflict, NotFound
-from meshd.model import HostId, Item, Network, NetworkId
+from meshd.model import HostId, Network, NetworkId
 from meshd.state.addresses.layout import QUOTED_MAX_CHARS
 from meshd.state.indexed import IndexedDict
 
@@ -19,33 +19,51 @@ ID_PREFIX_MIN_CHARS = 4
 
 
 class NetworkIndex(IndexedDict[NetworkId, Network]):
-    """All networks, indexed by name."""
+    """All networks, indexed by name. ``in_use`` selects those of some twins that have endpoints."""
+
+    def __init__(self, in_use: Callable[[Set[NetworkId]], Set[NetworkId]] = lambda _: frozenset()) -> None:
+        super().__init__()
+        self._in_use = in_use
+        self.shared_names: set[str] = set()  # the names that several networks have
 
     def named(self, name: str) -> NetworkId | None:
-        """Return the network with this name, or None. If several share the name, the lowest id wins."""
-        return min(self._under(name), default=None)
+        """Return the network that this name refers to, or None."""
+        return next(iter(self.all_named(name)), None)
+
+    def all_named(self, name: str) -> list[NetworkId]:
+        """List the networks with this name, starting with the one that the name refers to.
+
+        A network that takes new endpoints comes before one that is being removed, and a network in use before
+        an empty one. Otherwise the lowest id is first, which is the only rule that earlier versions know.
+        """
+        ids = self._under(name)
+        if name not in self.shared_names:
+            return [*ids]
+        used = self._in_use(ids)
+        return sorted(ids, key=lambda id_: (self[id_].removing, id_ not in used, id_))
 
     def shown(self, id_: NetworkId) -> str | None:
-        """Return a network's display name (see ``display_names``), or None if the id is unknown."""
+        """Return a network's display name, or None if the id is unknown."""
         network = self.get(id_)
-        return None if network is None else _shown(network.name, self._under(network.name))[id_]
+        return None if network is None else _shown(network.name, self.all_named(network.name))[id_]
 
     def _labels(self, value: Network) -> tuple[str]:
         return (value.name,)
 
+    def _list(self, key: NetworkId, value: Network) -> None:
+        super()._list(key, value)
+        if len(self._under(value.name)) > 1:
+            self.shared_names.add(value.name)
 
-def display_names(networks: Iterable[Item]) -> dict[NetworkId, str]:
-    """Return each live network's display name. Hosts that know the same networks get the same result."""
-    by_name: dict[str, list[NetworkId]] = {}
-    for item in networks:
-        if isinstance(item.body, Network):
-            by_name.setdefault(item.body.name, []).append(item.id)
-    return {id_: name for alike in by_name for id_, name in _shown(alike, by_name[alike]).items()}
+    def _unlist(self, key: NetworkId, value: Network) -> None:
+        super()._unlist(key, value)
+        if len(self._under(value.name)) <= 1:
+            self.shared_names.discard(value.name)
 
 
-def _shown(name: str, alike: Iterable[NetworkId]) -> dict[NetworkId, str]:
-    """Return the display names of networks that share one name."""
-    first, *others = sorted(alike)
+def _shown(name: str, alike: Sequence[NetworkId]) -> dict[NetworkId, str]:
+    """Return the display names of networks that share one name, which the first of them keeps."""
+    first, *others = alike
     shown = {first: name}
     texts = [other.hex() for other in others]
     for other, text in zip(others, texts, strict=True):
@@ -56,24 +74,23 @@ def _shown(name: str, alike: Iterable[NetworkId]) -> dict[NetworkId, str]:
     return shown
 
 
-def resolve(name_or_id: str, networks: Iterable[Item]) -> Item:
+def resolve(name_or_id: str, networks: NetworkIndex) -> NetworkId:
     """Find a network by display name, id, or id prefix of at least ID_PREFIX_MIN_CHARS hex digits.
 
     Raises NotFound, suggesting similar names, or Conflict if the prefix is ambiguous.
     """
-    items = {item.id: item for item in networks if isinstance(item.body, Network)}
-    shown = display_names(items.values())
+    shown = {id_: str(networks.shown(id_)) for id_ in networks}
     for key, name in shown.items():
         if name == name_or_id:
-            return items[key]
-    found = sorted(_beginning(name_or_id, items))
+            return key
+    found = sorted(_beginning(name_or_id, networks))
     if len(found) > 1:
         told = ", ".join(f"{shown[key]} ({key.hex()[:12]})" for key in found[:4])
         raise Conflict(
             f"{name_or_id} is ambiguous: it is a prefix of {len(found)} network ids", f"one of {told}"
         )
     if found:
-        return items[found[0]]
+        return found[0]
     near = difflib.get_close_matches(name_or_id[:QUOTED_MAX_CHARS], shown.values(), n=3)
     hint = f"did you mean {' or '.join(near)}?" if near else "list the networks with: meshctl network ls"
     raise NotFound(f"no network {name_or_id[:QUOTED_MAX_CHARS]!r}", hint)

@@ -113,6 +113,11 @@ class InstantStreams:
             if item.kind < FIRST_LOCAL_KIND and item.kind != Kind.MEMBER:
                 self.of.take(item)
         node.sync_ended(host, ok, self.of.now())
+        return ok
+
+    async def exchange(self, host, address):
+        await trio.lowlevel.checkpoint()
+        return host not in self.silent and self.sync(host, address)
 
     def drop(self):
         pass

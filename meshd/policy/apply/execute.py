@@ -15,7 +15,8 @@ import msgspec
 from meshd.dns import records as dns
 from meshd.errors import MeshdError
 from meshd.model import Kind, NetworkId, text_ip
-from meshd.networks import adopted, networks
+from meshd.networks import adopted
+from meshd.networks.ensure import create_once
 from meshd.networks.removal import remove_network
 from meshd.networks.update import update_network
 from meshd.policy.apply.order import Step, order
@@ -87,7 +88,7 @@ class _Run:
             # If the file names no subnets, use those that planning chose: the file's tests ran on them.
             subnets = tuple(subnet.cidr for subnet in target.present.network.subnets)
             request = msgspec.structs.replace(target.create, subnets=target.create.subnets or subnets)
-            await networks.create_network(self._cluster, request, network_id=target.present.id)
+            await create_once(self._cluster, request, target.present.id)
         if target.restore is not None:
             await adopted.give_name(self._cluster, target.restore)
         for update in target.updates:

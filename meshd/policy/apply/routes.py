@@ -1,17 +1,25 @@
 """The API's routes for `meshctl apply` and `meshctl export`."""
 
+from contextlib import nullcontext
 from typing import Annotated
 
 import msgspec
 import trio
 
 from meshd.dns.records import StaticNames
+from meshd.errors import Conflict, MeshdError, NotFound
 from meshd.http.route import Call, Route
+from meshd.policy import twins
 from meshd.policy.apply import document, survey
 from meshd.policy.apply.execute import execute
 from meshd.policy.apply.export import exceeded_limits, export
 from meshd.policy.apply.plan import Difference
 from meshd.policy.editor import Editor
+from meshd.runtime.cluster import Cluster
+from meshd.runtime.clusterlock import ClusterLock
+
+WAIT_S = 300.0  # the limit on waiting for `apply` on other hosts, which is half the timeout of meshctl
+ATTEMPTS = 8
 
 
 class ApplyRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -33,7 +41,7 @@ class Applied(msgspec.Struct, frozen=True):
 
 
 class Exported(msgspec.Struct, frozen=True):
-    """The text of a file for POST /v1/apply. ``warnings`` say if it exceeds a limit of that route."""
+    """The text of a file for POST /v1/apply. ``warnings`` name exceeded limits and omitted networks."""
 
     toml: str
     warnings: list[str] = []
@@ -42,13 +50,35 @@ class Exported(msgspec.Struct, frozen=True):
 async def _apply_file(call: Call, body: ApplyRequest) -> Applied:
     """Make the networks, services, DNS records and policy match a file."""
     parsed = await trio.to_thread.run_sync(document.parse, body.name, body.content)
-    async with call.cluster.part(Editor).lock:
-        plan = await survey.make_plan(call.cluster, parsed, prune=body.prune)
+    cluster = call.cluster
+    turn = nullcontext() if body.dry_run else cluster.part(ClusterLock).held("apply", WAIT_S)
+    async with turn, cluster.part(Editor).lock:
+        plan = await survey.make_plan(cluster, parsed, prune=body.prune)
         changes = plan.differences()
-        warnings = await execute(call.cluster, plan) if changes and not body.dry_run else []
+        warnings = await _carry_out(cluster, parsed, plan, prune=body.prune) if not body.dry_run else []
     if parsed.empty:
         warnings.append(f"{body.name} is empty")
+    warnings += twins.warnings(cluster)
     return Applied(changes, plan.checked.passed, body.dry_run, plan.checked.warnings + warnings)
+
+
+async def _carry_out(
+    cluster: Cluster, parsed: document.Document, plan: survey.Plan, *, prune: bool
+) -> list[str]:
+    """Execute a plan, and plan again if a concurrent command got in its way. Return warnings."""
+    attempts = 0
+    while changes := plan.differences():
+        try:
+            return await execute(cluster, plan)
+        except (Conflict, NotFound) as error:
+            attempts += 1
+            try:
+                plan = await survey.make_plan(cluster, parsed, prune=prune)
+            except MeshdError:
+                raise error from None  # only this error says that the file was applied in part
+            if attempts == ATTEMPTS or plan.differences() == changes:
+                raise
+    return []
 
 
 async def _export_file(call: Call) -> Exported:
@@ -56,7 +86,7 @@ async def _export_file(call: Call) -> Exported:
     async with call.cluster.part(Editor).lock:  # a running `apply` has temporary rules: don't export them
         present, dns = [*survey.present(call.cluster)], dict(call.cluster.part(StaticNames))
     text = await trio.to_thread.run_sync(export, present, dns)
-    return Exported(text, [*exceeded_limits(present, text)])
+    return Exported(text, [*exceeded_limits(present, text), *twins.warnings(call.cluster)])
 
 
 ROUTES = (

@@ -15,6 +15,7 @@ from tests.support.world import World, attach, unsigned
 from tests.unit.addresses.owners import at_once, blue
 
 BLUE = NetworkRequest("blue", subnets=("10.1.0.0/24",))
+NO_LOCKS = ("grants",)  # the capabilities of hosts that do not take turns
 
 
 async def test_the_same_again_is_the_same_network_on_every_host(autojump_clock):
@@ -71,7 +72,7 @@ async def together(world, *requests):
 
 
 async def test_hosts_that_make_it_at_the_same_moment_have_one(autojump_clock):
-    world = World(3)
+    world = World(3, features=NO_LOCKS)
     found = await together(world, *[NetworkRequest("blue")] * 3)
     assert {host.networks.named("blue") for host in world.hosts} == {min(item.id for item, _ in found)}
     assert len({item.id for item, _ in found}) == 1
@@ -80,7 +81,7 @@ async def test_hosts_that_make_it_at_the_same_moment_have_one(autojump_clock):
 
 
 async def test_whoever_asks_while_two_are_there_gets_the_one_that_stays(autojump_clock):
-    world = World(3)
+    world = World(3, features=NO_LOCKS)
     late = {}
 
     async def ask():
@@ -95,7 +96,7 @@ async def test_whoever_asks_while_two_are_there_gets_the_one_that_stays(autojump
 
 
 async def test_of_two_different_ones_made_at_the_same_moment_one_is_refused(autojump_clock):
-    world = World(2)
+    world = World(2, features=NO_LOCKS)
     found = await together(world, NetworkRequest("blue"), NetworkRequest("blue", internal=True))
     (error,) = [one for one in found if isinstance(one, Conflict)]
     assert "internal is" in error.what
@@ -103,7 +104,7 @@ async def test_of_two_different_ones_made_at_the_same_moment_one_is_refused(auto
 
 
 async def test_one_that_has_an_endpoint_by_then_stays(autojump_clock):
-    world = World(2)
+    world = World(2, features=NO_LOCKS)
 
     async def used():
         await trio.sleep(0.005)  # both have made theirs, and heard of none

@@ -6,7 +6,8 @@ from hypothesis import strategies as st
 
 from meshd.errors import Conflict, NotFound
 from meshd.model import Item, Kind, Network, Removed, Subnet, Version
-from meshd.state.lookup import NetworkIndex, display_names, hosts_meant, resolve
+from meshd.state import lookup
+from meshd.state.lookup import NetworkIndex, hosts_meant
 
 
 def net(hex_id, name, kind=Kind.NETWORK):
@@ -20,6 +21,24 @@ BLUE, BLUE2, BLUE3 = net("1111", "blue"), net("ab12", "blue"), net("ab12ff", "bl
 RED, BEEF, LOCAL = net("cafe01", "red"), net("0123", "beef"), net("cafe02", "bridge", Kind.LOCAL_NETWORK)
 GONE = Item(Kind.NETWORK, b"G" * 16, Version(9, 0, bytes(16)), Removed("grey"), dead=True)
 ALL = [BLUE3, RED, BLUE2, BEEF, BLUE, LOCAL, GONE]
+
+
+def indexed(items):
+    index = NetworkIndex()
+    for item in items:
+        if not item.dead:
+            index[item.id] = item.body
+    return index
+
+
+def display_names(items):
+    index = indexed(items)
+    return {id_: index.shown(id_) for id_ in index}
+
+
+def resolve(text, items):
+    found = lookup.resolve(text, indexed(items))
+    return next(item for item in items if item.id == found)
 
 
 def test_the_lower_id_keeps_the_name_and_others_show_enough_of_theirs():
@@ -100,7 +119,7 @@ named = st.tuples(st.sampled_from(sorted(item.id for item in ALL)), st.sampled_f
 
 
 @given(st.lists(named, max_size=30))
-def test_a_catalog_finds_and_calls_networks_as_a_walk_over_all_would(steps):
+def test_a_catalog_finds_and_calls_networks_as_a_new_one_would(steps):
     catalog, items = NetworkIndex(), {}
     for id_, name in steps:
         if name is None:
@@ -117,6 +136,7 @@ def test_a_catalog_finds_and_calls_networks_as_a_walk_over_all_would(steps):
     for id_ in [*catalog]:
         del catalog[id_]
     assert not catalog._index
+    assert not catalog.shared_names
 
 
 def test_a_host_that_is_called_by_anothers_id_does_not_hide_it():

@@ -1,0 +1,319 @@
+"""Merges empty twins into the network that has kept their name, and reports the others (networks/twins.py).
+
+The result is as if all commands had been given for one network: the keeper gets the twin's rules,
+isolations, services and labels. Only the arbiter of the cluster-wide locks merges. It first syncs with the
+live hosts, because a twin may only look empty while its endpoints' records are on their way.
+
+A host that was unreachable may still bring policy or services of a merged twin, which are then copied too.
+"""
+
+import ipaddress
+from collections.abc import Iterable, Iterator
+
+import msgspec
+import structlog
+import trio
+
+from meshd import shell
+from meshd.alarms import Alarm, AlarmKind
+from meshd.errors import MeshdError, Unavailable
+from meshd.model import HostId, Isolation, Item, Kind, Network, NetworkId, Rule, Service, text_id
+from meshd.networks import twins
+from meshd.networks.removal import remove_network
+from meshd.networks.twins import Pair
+from meshd.networks.update import NetworkUpdate, update_network
+from meshd.policy import enforceable, records, requests
+from meshd.policy.editor import Editor
+from meshd.policy.propagation import Rollout
+from meshd.policy.records import Policies
+from meshd.policy.rules import expand
+from meshd.policy.selectors import Form
+from meshd.runtime.cluster import Cluster
+from meshd.runtime.clusterlock import ClusterLock
+from meshd.runtime.tables import Tables
+from meshd.services import manage, spec
+from meshd.services.table import ServiceTable, service_id
+from meshd.state.networks.lan import asked_options
+from meshd.state.store import Change
+
+log = structlog.get_logger("meshd.policy")
+
+# The interval between rounds while there are twins. The first round waits too, so that the commands that have
+# just created a twin can finish.
+ROUND_S = 2.0
+RETRY_ROUNDS = 4  # a failed merge is tried again after this many rounds
+PATIENT_ROUNDS = 10  # a twin that could be merged is reported only after this many rounds
+SYNC_S = 15.0
+SYNCS_AT_ONCE = 8
+
+TWINS = AlarmKind("twin-networks", check="networks", conflict=True)
+
+
+def warnings(cluster: Cluster) -> list[str]:
+    """Describe the networks that have lost their name, for `apply` and `export`, which do not cover them."""
+    return [
+        f"{cluster.networks.shown(pair.twin)} is left out: "
+        + _alarm(cluster, pair, obstacle(cluster, pair)).text
+        for pair in twins.pairs(cluster)
+    ]
+
+
+def obstacle(cluster: Cluster, pair: Pair) -> str:
+    """Return why a twin cannot be merged into its keeper, or "" if it can."""
+    twin, keeper = (cluster.networks[id_] for id_ in pair)
+    if any(cluster.store.get(Kind.LOCAL_NETWORK, id_) for id_ in pair):
+        return "one of them is a bridge network of this host"
+    if twin.removing:
+        return "it is being removed, but still has endpoints"
+    if cluster.has_containers(pair.twin):
+        return "both have endpoints"
+    policy, table = cluster.part(Policies).of(pair.twin), cluster.part(ServiceTable)
+    try:
+        if policy.isolations or policy.rules:
+            requests.check_enforceable(keeper)
+        for service in _operators(table.on(pair.twin).values()):
+            settings, other = spec.settings_of(service), table.named(pair.keeper, service.name)
+            spec.check_network(keeper, settings)
+            if other is not None and spec.settings_of(other) != settings:
+                return f"both have a service {service.name}, with different settings"
+    except MeshdError as error:
+        return error.what.removesuffix("; nothing was changed")
+    if prefix := next(_foreign_prefixes(policy.rules.values(), twin, keeper), None):
+        return f"a rule names {prefix}, which is in a subnet that only one of them has"
+    if away := _owners(cluster, pair.twin).difference(cluster.alive()):
+        return f"it may have endpoints on {cluster.host_names(away)} (unreachable)"
+    return ""
+
+
+def _operators(services: Iterable[Service]) -> list[Service]:
+    """Leave out the services that containers declare: those follow their containers."""
+    return [service for service in services if service.manual or not service.label]
+
+
+def _foreign_prefixes(rules: Iterable[Rule], one: Network, other: Network) -> Iterator[str]:
+    """Yield the CIDRs in rules that select endpoints on one of two networks, but not on the other."""
+    differing = {subnet.cidr for subnet in one.subnets} ^ {subnet.cidr for subnet in other.subnets}
+    subnets = [*map(ipaddress.ip_network, differing)]
+    for permit in (permit for rule in rules if subnets for permit in expand(rule, {})):
+        for end in (permit.source, permit.destination):
+            if end.form is Form.PREFIX:
+                prefix = ipaddress.ip_network(end.value)
+                if any(prefix.overlaps(each) and prefix.prefixlen >= each.prefixlen for each in subnets):
+                    yield end.value
+
+
+def _owners(tables: Tables, network: NetworkId) -> set[HostId]:
+    """Return the members that were given addresses of a network. No other host can have endpoints on it."""
+    given = {host for host in tables.members if tables.grants.held_by(network, host)}
+    return (given | {tables.networks[network].creator}) & (tables.members.keys() - tables.gone())
+
+
+def _alarm(tables: Tables, pair: Pair, why: str) -> Alarm:
+    name, shown = tables.networks[pair.keeper].name, tables.networks.shown(pair.twin)
+    summary = f"two networks are called {name}, and {shown} is not merged into {name}"
+    summary += f": {why}" if why else " yet"
+    if tables.has_containers(pair.twin):
+        hint = f"their endpoints cannot reach each other, so move those of {shown} to {name}; to list them"
+        remedy = shell.meshctl("endpoint", "ls", "--network", text_id(pair.twin))
+    else:
+        hint = f"add the policy and services that you need to {name}, then remove {shown}"
+        remedy = shell.meshctl("network", "rm", text_id(pair.twin))
+    return TWINS(summary, hint, remedy=remedy, subject=text_id(pair.twin))
+
+
+class Merger:
+    """Merges and reports twins. There is one per daemon."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self._cluster = cluster
+        self._rounds: dict[NetworkId, int] = {}  # for each twin, the number of rounds since it appeared
+        self._errors: dict[NetworkId, str] = {}  # why this host's last attempt to merge a twin failed
+        self._pause = 0  # the number of rounds before the next attempt
+        self._late = True  # a merged twin may have records that its heir lacks
+        self._wake = trio.Event()
+
+    def record_changed(self, change: Change) -> None:
+        """Notice a new twin, a merged twin, or a record of a merged twin."""
+        network = getattr(change.item and change.item.body, "network", change.key.id)
+        # A new network may be the heir of a twin whose tombstone has arrived first.
+        new = change.key.kind == Kind.NETWORK and change.former is None
+        late = new or twins.heir(self._cluster, network) is not None
+        self._late |= late
+        if late or self._cluster.networks.shared_names:
+            self._wake.set()
+        if change.key.kind == Kind.NETWORK:
+            _announce(self._cluster, change)
+
+    async def run(self) -> None:
+        """Run rounds while there is work, until cancelled."""
+        while True:
+            await trio.sleep(ROUND_S)
+            self._wake = trio.Event()
+            await self.round()
+            if not (self._rounds or self._late):
+                await self._wake.wait()
+
+    async def round(self) -> None:
+        """Merge the twins that can be merged, if this host is the arbiter, and update the alarms."""
+        cluster = self._cluster
+        self._late = self._late and bool(_merged(cluster))
+        self._pause -= 1
+        if self._pause <= 0 and cluster.part(ClusterLock).arbiter() == cluster.me:
+            if cluster.allocation_stopped or not await self._work():
+                self._pause = RETRY_ROUNDS
+        elif self._pause <= 0:
+            self._late = self._late and any(_late_records(cluster))
+        self._report()
+
+    async def _work(self) -> bool:
+        """Merge twins and copy late records. Return False if some of that must be tried again."""
+        cluster, self._errors = self._cluster, {}
+        ready = [pair for pair in twins.pairs(cluster) if not obstacle(cluster, pair)]
+        synced = await _sync(cluster) if ready else set()
+        for pair in ready:
+            try:
+                await _merge(cluster, pair, synced)
+            except MeshdError as error:
+                self._errors[pair.twin] = error.what.removesuffix("; nothing was changed")
+        late, self._late = self._late, False
+        for pair in {*_late_records(cluster)} if late else ():
+            try:
+                await _copy(cluster, pair)
+            except MeshdError as error:
+                self._late = True
+                log.warning("a merged network's records were not copied", error=error.what, seldom=True)
+        return not (self._errors or self._late)
+
+    def _report(self) -> None:
+        cluster, found = self._cluster, [*twins.pairs(self._cluster)]
+        before, self._rounds = self._rounds, {pair.twin: self._rounds.get(pair.twin, 0) + 1 for pair in found}
+        for twin in before.keys() - self._rounds.keys():
+            cluster.alarms.clear(TWINS, text_id(twin))
+        for pair in found:
+            why = obstacle(cluster, pair)
+            if why or self._rounds[pair.twin] > PATIENT_ROUNDS:
+                cluster.alarms.report(_alarm(cluster, pair, why or self._errors.get(pair.twin, "")))
+
+
+async def _sync(cluster: Cluster) -> set[HostId]:
+    """Sync with all live hosts. Return those whose records this host now has, including itself."""
+    synced, limiter = {cluster.me}, trio.CapacityLimiter(SYNCS_AT_ONCE)
+
+    async def sync(host: HostId) -> None:
+        async with limiter:
+            with trio.move_on_after(SYNC_S):
+                if await cluster.streams.exchange(host, cluster.members[host].address):
+                    synced.add(host)
+
+    async with trio.open_nursery() as nursery:
+        for host in {*cluster.alive()} - synced:
+            nursery.start_soon(sync, host)
+    return synced
+
+
+async def _merge(cluster: Cluster, pair: Pair, synced: set[HostId]) -> None:
+    """Merge a twin, unless that has become impossible. Raises MeshdError, and can then be repeated."""
+
+    def possible() -> bool:
+        return pair in twins.pairs(cluster) and not obstacle(cluster, pair)
+
+    if not possible():
+        return
+    if silent := _owners(cluster, pair.twin) - synced:
+        raise Unavailable(f"it may have endpoints on {cluster.host_names(silent)} (no answer over TCP)")
+    twin, keeper = (cluster.networks[id_] for id_ in pair)
+    if _copies(cluster, pair, Kind.ISOLATION):
+        await enforceable.check_isolation(cluster, pair.keeper, keeper)
+    if not possible():
+        return
+    if labels := {key: value for key, value in twin.labels.items() if key not in keeper.labels}:
+        await update_network(cluster, text_id(pair.keeper), NetworkUpdate(labels=labels))
+    await _copy(cluster, pair)
+    if possible():
+        await remove_network(cluster, text_id(pair.twin), into=pair.keeper)
+
+
+async def _copy(cluster: Cluster, pair: Pair) -> None:
+    """Give the keeper the twin's policy and services, without allowing more at any moment than in the end.
+
+    A rule that names a service would allow all ports while the service is missing, and a published service
+    must not precede the isolations.
+    """
+    async with cluster.part(Editor).lock:
+        rollout, services = Rollout(cluster), _missing_services(cluster, pair)
+        names = {service.name for service in services}
+
+        def names_a_service(item: Item) -> bool:
+            return isinstance(item.body, Rule) and bool(names & {item.body.source, item.body.destination})
+
+        await rollout.commit(
+            [item for item in _copies(cluster, pair, Kind.RULE) if not names_a_service(item)]
+        )
+        await rollout.commit(_copies(cluster, pair, Kind.ISOLATION))
+        for service in services:
+            await rollout.confirm([await manage.copy(cluster, service, pair.keeper)])
+        await rollout.commit(_copies(cluster, pair, Kind.RULE))
+
+
+def _copies(cluster: Cluster, pair: Pair, kind: Kind) -> list[Item]:
+    """Build the records that give the keeper the twin's rules or isolations, where those are newer.
+
+    A copy keeps its version, so it never revives an entry that was later removed from the keeper. Removed
+    rules are copied too, but removed isolations are not: a merge never lifts an isolation.
+    """
+    copies = []
+    for item in cluster.store.all(kind):
+        body = item.body
+        if not isinstance(body, records.Entry) or body.network != pair.twin:
+            continue
+        body = msgspec.structs.replace(body, network=pair.keeper, proof=b"")
+        copy = msgspec.structs.replace(item, id=records.id_of(body), body=body)
+        if cluster.store.newer(copy) and not (item.dead and isinstance(body, Isolation)):
+            # Sign on behalf of the writer, so that the copy is withdrawn if that host was expelled.
+            copies.append(cluster.node.authority.vouch(copy))
+    return copies
+
+
+def _missing_services(cluster: Cluster, pair: Pair) -> list[Service]:
+    """List the twin's services that the keeper lacks. After the merge, a removed service stays removed."""
+    bodies = (item.body for item in cluster.store.live(Kind.SERVICE))
+    found = []
+    for service in _operators(b for b in bodies if isinstance(b, Service) and b.network == pair.twin):
+        there = cluster.store.get(Kind.SERVICE, service_id(pair.keeper, service.name))
+        if there is None or (there.dead and pair.twin in cluster.networks):
+            found.append(service)
+    return found
+
+
+def _merged(tables: Tables) -> list[Pair]:
+    """List the twins that were merged, each with the live network that stands for it now."""
+    dead = (item.id for item in tables.store.all(Kind.NETWORK) if item.dead)
+    return [Pair(id_, heir) for id_ in dead if (heir := twins.heir(tables, id_))]
+
+
+def _late_records(cluster: Cluster) -> Iterator[Pair]:
+    """Yield the merged twins that have records which their heirs lack."""
+    for pair in _merged(cluster):
+        kinds = (Kind.RULE, Kind.ISOLATION)
+        if any(_copies(cluster, pair, kind) for kind in kinds) or _missing_services(cluster, pair):
+            yield pair
+
+
+def _lost_settings(twin: Network, keeper: Network) -> list[str]:
+    """List the settings in which a merged twin differed from its keeper, except automatic ones."""
+    fields = ("driver", "internal", "host_access", "broadcast", "ip_range", "exclude")
+    found = [field.replace("_", "-") for field in fields if getattr(twin, field) != getattr(keeper, field)]
+    return found + sorted({key for key, _ in asked_options(twin).items() ^ asked_options(keeper).items()})
+
+
+def _announce(cluster: Cluster, change: Change) -> None:
+    """Tell the operator that a twin was merged, and which of its settings no longer apply."""
+    twin, heir = change.former, twins.heir(cluster, change.key.id)
+    if not isinstance(twin, Network) or heir is None:
+        return
+    keeper, subnets = cluster.networks[heir], ", ".join(subnet.cidr for subnet in twin.subnets)
+    text = f"network {twin.name} was created twice, and the empty one ({subnets}) was merged into the other"
+    if lost := _lost_settings(twin, keeper):
+        text += f", which differs in: {', '.join(lost)}"
+    log.warning(text, id=text_id(change.key.id), into=text_id(heir))
+    cluster.events.publish("conflict", network=twin.name, text=text)
