@@ -321,7 +321,8 @@ async def everywhere(world, command):
     return results
 
 
-async def test_apply_on_all_hosts_at_once_makes_each_change_once(autojump_clock):
+async def test_apply_on_all_hosts_at_once_makes_each_change_once():
+    # A virtual clock would jump past the lease while a thread checks the file.
     world = World(4)
     for text in (FILE, FILE.replace("8000", "9000").replace(".9", ".10"), "version = 1"):
         results = await everywhere(world, lambda host, text=text: apply(host, text, prune=True))
@@ -329,7 +330,7 @@ async def test_apply_on_all_hosts_at_once_makes_each_change_once(autojump_clock)
     assert [len([*host.store.all(Kind.NETWORK)]) for host in world.hosts] == [1] * 4
 
 
-async def test_apply_on_all_hosts_at_once_also_succeeds_without_the_lock(autojump_clock):
+async def test_apply_on_all_hosts_at_once_also_succeeds_without_the_lock():
     world = World(4, features=("policy", "services", "grants"))
     for text in (FILE, FILE.replace("8000", "9000").replace(".9", ".10"), "version = 1"):
         await everywhere(world, lambda host, text=text: apply(host, text, prune=True))
