@@ -17,7 +17,7 @@ import trio
 from meshd import shell
 from meshd.alarms import Alarm, AlarmKind
 from meshd.errors import MeshdError, Unavailable
-from meshd.model import HostId, Isolation, Item, Kind, Network, NetworkId, Rule, Service, text_id
+from meshd.model import Address, HostId, Isolation, Item, Kind, Network, NetworkId, Rule, Service, text_id
 from meshd.networks import twins
 from meshd.networks.removal import remove_network
 from meshd.networks.twins import Pair
@@ -199,15 +199,15 @@ async def _sync(cluster: Cluster) -> set[HostId]:
     """Sync with all live hosts. Return those whose records this host now has, including itself."""
     synced, limiter = {cluster.me}, trio.CapacityLimiter(SYNCS_AT_ONCE)
 
-    async def sync(host: HostId) -> None:
+    async def sync(host: HostId, address: Address) -> None:
         async with limiter:
             with trio.move_on_after(SYNC_S):
-                if await cluster.streams.exchange(host, cluster.members[host].address):
+                if await cluster.streams.exchange(host, address):
                     synced.add(host)
 
     async with trio.open_nursery() as nursery:
         for host in {*cluster.alive()} - synced:
-            nursery.start_soon(sync, host)
+            nursery.start_soon(sync, host, cluster.members[host].address)
     return synced
 
 
