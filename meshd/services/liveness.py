@@ -92,7 +92,7 @@ class Liveness:
         """Probe until cancelled."""
         while True:
             self._changed = trio.Event()
-            doubted = self._table.doubted()
+            doubted = {id_: each for id_, each in self._table.doubted().items() if self._calls(each.network)}
             self._probed = {id_: self._probed.get(id_) or _Probed(due=self._round) for id_ in doubted}
             self.ruleset.put(None, {self.ruleset.key("doubted", each.mac): b"" for each in doubted.values()})
             self._report()
@@ -100,6 +100,19 @@ class Liveness:
                 await self._changed.wait()
             while not self._changed.is_set():
                 await self._probe_round(doubted)
+                await self._rest()
+
+    def _calls(self, network: NetworkId) -> bool:
+        """Return whether this host may have connections to a network's backends."""
+        cluster = self._cluster
+        return bool(cluster.served.networks.get(network) or cluster.endpoints.at(network, cluster.me))
+
+    async def _rest(self) -> None:
+        """Skip the rounds in which no backend is due, unless a service changes."""
+        idle = max(0, min(each.due for each in self._probed.values()) - self._round - 1)
+        self._round += idle
+        with trio.move_on_after(idle * ROUND_S):
+            await self._changed.wait()
 
     async def _probe_round(self, doubted: Mapping[EndpointId, Endpoint]) -> None:
         """Probe the backends that are due, and wait ROUND_S for their answers."""
@@ -111,8 +124,7 @@ class Liveness:
         del due[PROBED_PER_ROUND:]
         for id_ in due:
             probed[id_].due = self._round + SETTLED_EVERY
-        if due:
-            await reconciler.settled()
+        await reconciler.settled()
         sources = {network: self._sources(network) for network in {doubted[id_].network for id_ in due}}
         sent = [id_ for id_ in due if self._send(doubted[id_], sources[doubted[id_].network])]
         await trio.sleep(ROUND_S)

@@ -5,7 +5,7 @@ depends only on the services and endpoints that it concerns.
 """
 
 import hashlib
-from collections.abc import Callable, Iterable, Iterator, Mapping, Set
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Set
 from typing import TypeVar
 
 from meshd.model import ID_BYTES, Endpoint, EndpointId, HostId, Network, NetworkId, Service
@@ -76,6 +76,7 @@ class ServiceTable(Mapping[ServiceId, Service]):
         self._on_host: dict[HostId, set[EndpointId]] = {}  # the backends on each host
         self._selected_by: dict[EndpointId, set[ServiceId]] = {}
         self._reach = Reach()
+        self._decided: dict[ServiceId, list[Backend]] = {}  # caches ``backends``
         self.listeners: list[Callable[[ServiceId], None]] = []
         """Called when a service was created, updated or removed, or its backends may have changed."""
 
@@ -113,9 +114,11 @@ class ServiceTable(Mapping[ServiceId, Service]):
 
     def backends(self, id_: ServiceId) -> list[Backend]:
         """Return a service's backends with their states (state/readiness.py), sorted by id."""
-        service, endpoints = self._services[id_], sorted(self._backends[id_].items())
-        network = self._networks.get(service.network)
-        return [] if network is None else readiness.backends(service, network, endpoints, self._reach)
+        service = self._services[id_]
+        if id_ not in self._decided and (network := self._networks.get(service.network)) is not None:
+            endpoints = sorted(self._backends[id_].items())
+            self._decided[id_] = readiness.backends(service, network, endpoints, self._reach)
+        return [*self._decided.get(id_, ())]
 
     def doubted(self) -> dict[EndpointId, Endpoint]:
         """Return the backends that are on a failed host, or behind a broken path."""
@@ -234,7 +237,9 @@ class ServiceTable(Mapping[ServiceId, Service]):
         if id_ not in self._selected_by:
             _discard(self._on_host, endpoint.host, id_)
 
-    def _notify(self, services: Iterable[ServiceId]) -> None:
+    def _notify(self, services: Collection[ServiceId]) -> None:
+        for id_ in services:
+            self._decided.pop(id_, None)
         for id_ in services:
             for listener in self.listeners:
                 listener(id_)

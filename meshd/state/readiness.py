@@ -87,7 +87,10 @@ class Backend(NamedTuple):
 
     def address(self, version: int) -> bytes | None:
         """Return the address of one IP version, or None if the backend gets no new connections there."""
-        return next((ip for ip in self.ips if _version(ip) == version), None)
+        for ip in self.endpoint.ips if self.active else ():
+            if _version(ip) == version and ip not in self.unused:
+                return ip
+        return None
 
     def flows_at(self, ip: bytes) -> Flows:
         """Return what happens to the existing connections of one of the backend's addresses."""
@@ -143,21 +146,14 @@ def backends(
     refusing the connection, so the next best get them: first backends that are unchecked or slow, then those
     whose host has lost only its daemon, and last those that this host seems unable to reach.
     """
-    judged = [_judge(service, network, id_, endpoint, reach) for id_, endpoint in endpoints]
-    best: dict[int, _Rank] = {}
+    offered = {len(ip) for ip in service.ips}
+    judged = [_judge(service, offered, network, id_, endpoint, reach) for id_, endpoint in endpoints]
+    best: dict[int, _Rank] = {}  # by the length of the address
     for _, ranks in judged:
         for ip, rank in ranks.items():
-            best[len(ip)] = min(rank, best.get(len(ip), rank))
-    found = []
-    for backend, ranks in judged:
-        used = [ip for ip, rank in ranks.items() if rank == best[len(ip)]]
-        unused = frozenset(backend.endpoint.ips).difference(used) if used else frozenset()
-        flows = backend.flows
-        if flows is Flows.RESET and backend.endpoint.link != Link.GONE and _BEST not in best.values():
-            # The client has no ready backend to reconnect to, and its connection may outlast the outage.
-            flows = Flows.MOVE
-        found.append(backend._replace(active=bool(used), unused=unused, flows=flows))
-    return found
+            if len(ip) not in best or rank < best[len(ip)]:
+                best[len(ip)] = rank
+    return [_among_others(backend, ranks, best) for backend, ranks in judged]
 
 
 def replicas(
@@ -186,13 +182,15 @@ def _own(endpoint: Endpoint) -> Readiness:
 
 
 def _judge(
-    service: Service, network: Network, id_: EndpointId, endpoint: Endpoint, reach: Reach
+    service: Service, offered: Set[int], network: Network, id_: EndpointId, endpoint: Endpoint, reach: Reach
 ) -> tuple[Backend, dict[bytes, _Rank]]:
-    """Judge one backend by itself. Return it, with the rank of each address that may get connections."""
+    """Judge one backend by itself. Return it, with the rank of each address that may get connections.
+
+    ``offered`` holds the lengths of the service's addresses.
+    """
     own = _own(endpoint)
     at = dict.fromkeys(endpoint.ips, own)
     if own is READY and service.check:
-        offered = {len(ip) for ip in service.ips}
         checked = [ip for ip in endpoint.ips if len(ip) in offered] or endpoint.ips
         at = {ip: _BY_RESULT[checkresults.result(endpoint, service.name, _version(ip))] for ip in checked}
         own = _combined(at)
@@ -208,11 +206,25 @@ def _judge(
     else:
         flows = Flows.MOVE
     ranks = {ip: (doubt, _USABLE[each]) for ip, each in at.items() if each in _USABLE}
-    return Backend(id_, endpoint, shown.state, shown.reason, active=False, flows=flows), ranks
+    return Backend(id_, endpoint, shown.state, shown.reason, active=bool(ranks), flows=flows), ranks
+
+
+def _among_others(backend: Backend, ranks: Mapping[bytes, _Rank], best: Mapping[int, _Rank]) -> Backend:
+    """Complete the verdict on a backend, given the best rank that any backend has in each IP version."""
+    used = [ip for ip, rank in ranks.items() if rank == best[len(ip)]]
+    if len(used) < len(backend.endpoint.ips):
+        unused = frozenset(backend.endpoint.ips).difference(used)
+        backend = backend._replace(unused=unused) if used else backend._replace(active=False)
+    if backend.flows is Flows.RESET and backend.endpoint.link != Link.GONE and _BEST not in best.values():
+        # The client has no ready backend to reconnect to, and its connection may outlast the outage.
+        return backend._replace(flows=Flows.MOVE)
+    return backend
 
 
 def _combined(at: Mapping[bytes, Readiness]) -> Readiness:
     """Combine the check results at a backend's addresses. One address that passes makes the backend ready."""
+    if len(found := {*at.values()}) == 1:
+        return found.pop()
     best = min(at.values(), key=lambda each: _USABLE.get(each, len(_USABLE)), default=_UNCHECKED)
     for ip, each in at.items():
         if best is READY and each is not READY:

@@ -186,6 +186,12 @@ def test_what_somebody_else_does_is_told(host, line):
     assert not any(event.mine for event in found)
 
 
+def test_a_containers_end_of_a_veth_pair_is_told_only_as_a_change_of_carrier(host):
+    for state in ("up", "down"):
+        found = observe(host, lambda state=state: host.run("ip", "link", "set", PEER, state))
+        assert [event.what for event in found if event.name.startswith(names.VETH)] == ["carrier"]
+
+
 NOISE = [
     "ip neigh add 10.5.5.5 lladdr 02:00:00:00:00:77 dev x1 nud permanent",
     "bridge fdb add 02:00:00:00:00:78 dev x0 master static",
@@ -194,7 +200,6 @@ NOISE = [
     "ip route add 203.0.113.5/32 dev {bridge}",
     "ip route del 203.0.113.4/32",
     "ip route add 2001:db8:5::/64 dev {bridge}",
-    "ip link set {peer} up",
     "ip link set {peer} name eth0",
 ]
 

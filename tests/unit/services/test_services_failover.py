@@ -1,0 +1,149 @@
+"""How hosts learn that a backend is gone, and which of its connections they end."""
+
+from contextlib import asynccontextmanager
+from ipaddress import ip_address
+
+import pytest
+import trio
+
+from meshd.monitor import frames
+from meshd.plan.changes.stale_flows import ConntrackEntry, TcpConnection
+from meshd.plan.elements import Usage
+from meshd.runtime.reports import PortsChanged
+from meshd.services import liveness, manage, resets
+from meshd.services.dataplane import DataPlane
+from meshd.services.linkwatch import LinkWatch
+from meshd.services.liveness import Liveness
+from meshd.services.spec import ServiceRequest
+from meshd.services.table import ServiceTable
+from tests.support.attaching import ask, made
+from tests.support.world import World, attach
+
+CLIENT = bytes((192, 0, 2, 9))
+LONG_S = 30
+
+
+class Site:
+    """Two hosts with a backend each. The first has an attempt and an open connection to each backend."""
+
+    def __init__(self):
+        self.world = World(2)
+        self.one, self.two = self.world.hosts
+        self.answers, self.error, self.frames, self.probes = True, None, 0, 0
+        self.tracked = []
+        for host in self.world.hosts:
+            host.node.in_sync = lambda _now: True
+        self.one.reconciler.learned = self.learned
+        self.one.kernel.redirected_tcp = lambda ips: [c for c in self.tracked if c.tracked.from_ in ips]
+        self.one.kernel.forget_tcp = lambda ended: [self.tracked.remove(each) for each in ended]
+
+    def send_frame(self, *_):
+        if self.error:
+            raise self.error
+        self.probes += 1
+        self.frames += self.answers
+
+    async def learned(self, ruleset, name):
+        return {ruleset.key(name, self.web2.endpoint.mac): Usage(self.frames, 1)}
+
+    def left(self):
+        return [each.name.decode() for each in self.tracked]
+
+    def refused(self):
+        return sum(each.set == "ended4" for each in self.one.part(DataPlane).balancer.rules.wanted())
+
+    def states(self):
+        return {each.endpoint.name: each.state for each in self.one.part(ServiceTable).backends(self.service)}
+
+    async def port_changed(self):
+        self.two.part(LinkWatch).changed(PortsChanged({self.web2.attachment.host_if}))
+        await trio.sleep(1)
+
+
+@asynccontextmanager
+async def running(monkeypatch):
+    site = Site()
+    monkeypatch.setattr(frames, "send_frame", site.send_frame)
+    await made(site.one)
+    web1 = await attach(site.one, ask(name="web1", labels={"app": "web"}))
+    site.web2 = await attach(site.two, ask(name="web2", labels={"app": "web"}))
+    site.service = (
+        await manage.create(site.one, ServiceRequest("blue", "web", ("80:8000",), ("app=web",)))
+    ).id
+    address = site.one.part(ServiceTable)[site.service].ips[0]
+    for backend in (web1.endpoint, site.web2.endpoint):
+        for kind in ("attempt", "open"):
+            entry, is_open = ConntrackEntry(6, CLIENT, address, 80, backend.ips[0], 8000), kind == "open"
+            name = f"{backend.name} {kind}".encode()
+            site.tracked.append(TcpConnection(entry, len(site.tracked), is_open, is_open, name))
+    plane = site.one.part(DataPlane)
+    async with trio.open_nursery() as nursery:
+        for task in (
+            plane.follow,
+            plane.do_chores,
+            site.one.part(Liveness).run,
+            site.two.part(LinkWatch).run,
+        ):
+            nursery.start_soon(task)
+        await trio.sleep(1)
+        yield site
+        nursery.cancel_scope.cancel()
+
+
+async def test_connections_to_a_failed_host_end_only_when_its_backend_falls_silent(
+    autojump_clock, monkeypatch
+):
+    async with running(monkeypatch) as site:
+        assert site.probes == 0
+        site.one.part(ServiceTable).set_failed({site.two.me})
+        await trio.sleep(LONG_S)
+        assert len(site.left()) == 4
+        site.answers = False
+        await trio.sleep((liveness.SETTLED_EVERY + liveness.BRIEF_MISSES + 0.5) * liveness.ROUND_S)
+        assert (site.left(), site.refused()) == (["web1 attempt", "web1 open", "web2 open"], 0)
+        await trio.sleep(LONG_S)
+        assert (site.left(), site.refused()) == (["web1 attempt", "web1 open"], 1)
+        site.one.part(ServiceTable).set_failed(set())
+        await trio.sleep(LONG_S)
+        assert site.one.part(Liveness).ruleset.wanted() == {}
+
+
+@pytest.mark.parametrize(("errno", "stays"), [(24, True), (101, False)], ids=["no descriptors", "no route"])
+async def test_a_probe_that_cannot_be_sent_counts_only_if_the_path_is_to_blame(
+    autojump_clock, monkeypatch, errno, stays
+):
+    async with running(monkeypatch) as site:
+        site.error = OSError(errno, "refused")
+        site.one.part(ServiceTable).set_failed({site.two.me})
+        await trio.sleep(LONG_S)
+        assert ("web2 open" in site.left()) == stays
+
+
+async def test_other_hosts_learn_within_a_second_that_a_container_has_ended(autojump_clock, monkeypatch):
+    async with running(monkeypatch) as site:
+        del site.two.kernel.links[site.web2.attachment.host_if]
+        await site.port_changed()
+        assert site.states() == {"web1": "ready", "web2": "unhealthy"}
+        assert (site.left(), site.refused()) == (["web1 attempt", "web1 open"], 1)
+        site.world.time += resets.REMEMBERED_S
+        await site.one.part(DataPlane).recheck()
+        assert site.refused() == 0
+
+
+async def test_an_interface_that_is_down_is_recorded_once_the_disk_allows(autojump_clock, monkeypatch):
+    async with running(monkeypatch) as site:
+        site.two.kernel.down.add(site.web2.attachment.host_if)
+        site.two.disk.full = True
+        await site.port_changed()
+        site.two.disk.full = False
+        await trio.sleep(LONG_S)
+        assert site.states()["web2"] == "unhealthy"
+        site.two.kernel.down.clear()
+        await site.port_changed()
+        assert site.states()["web2"] == "ready"
+
+
+def test_a_neighbour_solicitation_has_a_valid_checksum():
+    frame = liveness.probe_frame(b"\2" * 6, b"\4" * 6, ip_address("fd00::5").packed)
+    summed = frame[22:] + len(frame[54:]).to_bytes(2) + b"\0\x3a"
+    assert sum(int.from_bytes(summed[at : at + 2]) for at in range(0, len(summed), 2)) % 0xFFFF == 0
