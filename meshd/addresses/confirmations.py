@@ -39,7 +39,8 @@ class Confirmations:
     def watch(self, key: GrantId) -> None:
         """Start asking other hosts to confirm a new grant, if this host is the grant's recipient."""
         self._waiting.watch(key)
-        self._wake.set()
+        if self._waiting:  # most grants are other hosts', and each round visits all members
+            self._wake.set()
 
     def heard(self, confirmer: HostId, held: Held) -> None:
         """Record the grants that a host has confirmed."""

@@ -24,6 +24,8 @@ MTU_PROBE_TRIES = 3
 # How often a path that carries the full underlay MTU is measured again. One full-size probe costs as much as
 # fifteen pings.
 WIDE_AGAIN_S = 600.0
+# The least interval between two such measurements, so that their traffic does not grow with the cluster.
+TURN_MIN_S = 30.0
 # How often a path with a reduced or unknown MTU is measured again, so that its alarm clears soon after a fix.
 NARROW_AGAIN_S = 10.0
 
@@ -218,7 +220,7 @@ class PathMtu:
     def _begin(self, now: float) -> None:
         """Start the next measurement. Paths queued as urgent go first; the others take turns.
 
-        The turns are spaced so that each path is measured once per WIDE_AGAIN_S.
+        Each path has a turn once per WIDE_AGAIN_S, or less often in a large cluster (TURN_MIN_S).
         """
         if self._soon:
             peer = next(iter(self._soon))
@@ -229,7 +231,7 @@ class PathMtu:
         else:
             self._next_at = float("inf")
             return
-        pause = MTU_PROBE_GAP_S if self._soon else WIDE_AGAIN_S / len(self._turns)
+        pause = MTU_PROBE_GAP_S if self._soon else max(WIDE_AGAIN_S / len(self._turns), TURN_MIN_S)
         self._next_at = now + max(MTU_PROBE_GAP_S, pause)
         self._narrow.pop(peer, None)
         if peer not in self._rounds:

@@ -166,6 +166,18 @@ def test_a_peer_that_answers_nothing_says_nothing_about_its_path():
     assert wire.changed[-1] == PEER
 
 
+def test_periodic_probes_reach_every_peer_and_do_not_grow_with_the_cluster():
+    counts = []
+    for size in (30, 120):
+        wire = Wire(*(bytes([number]) * 16 for number in range(size)))
+        wire.run(WIDE_AGAIN_S)
+        wire.sizes()
+        wire.run(6 * WIDE_AGAIN_S)
+        assert {peer for _, peer, _ in wire.sent} == wire.carries.keys()
+        counts.append(len(wire.sent))
+    assert counts[0] == counts[1]
+
+
 def test_the_path_to_a_peer_that_failed_before_its_turn_is_not_measured():
     wire = Wire(PEER)
     wire.paths.remove(PEER)
@@ -307,6 +319,7 @@ def test_a_narrow_path_that_changes_is_found_to_the_byte_again(then):
 @pytest.mark.parametrize("turn_s", [1.0, 8.0])
 def test_a_paths_turn_neither_restarts_its_round_nor_leaves_a_retry_behind(monkeypatch, turn_s):
     monkeypatch.setattr("meshd.node.pathmtu.WIDE_AGAIN_S", turn_s)
+    monkeypatch.setattr("meshd.node.pathmtu.TURN_MIN_S", turn_s)
     wire = Wire(PEER)
     wire.silent.add(PEER)
     wire.run(2.0)
