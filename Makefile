@@ -16,7 +16,7 @@ export PREFIX
 
 LONG_TESTS := MESHD_REAL=1 $(BIN)/python -m pytest -q -p no:cacheprovider --workers=4
 DOCKER_TESTS := tests/real/test_real_{docker*,compose,tutorial,overlap,lost_state,systemd_docker}.py
-REAL_PARTS := $(addprefix test-real-,runtimes docker26 docker28 labs platforms)
+REAL_PARTS := $(addprefix test-real-,runtimes docker26 docker28 labs large platforms)
 MAIN_PARTS := $(addprefix test-main-,runtimes docker26 docker28)
 
 # Each commit has the share after its parent's, so any SHARES commits in a row run every long test.
@@ -57,9 +57,9 @@ test-main-docker26 test-main-docker28: test-main-docker%: setup
 
 test-share: setup  ## run this commit's share of the other long tests, or the one given as SHARE=
 	@echo "share $(SHARE) of $(SHARES); to repeat it: git checkout $$(git rev-parse --short HEAD) && make test-share SHARE=$(SHARE)"
-	@$(LONG_TESTS) -m 'long and not ci' --share=$(SHARE)/$(SHARES) $(ARGS)
+	@$(LONG_TESTS) -m 'long and not ci and not alone' --share=$(SHARE)/$(SHARES) $(ARGS)
 
-test-real: setup  ## run the following five parts, even if one fails; takes hours
+test-real: setup  ## run the following six parts, even if one fails; takes hours
 	@$(MAKE) --keep-going $(REAL_PARTS)
 
 test-real-runtimes: setup  ## run tests/real: container runtimes, orchestrators and hosts booted by systemd
@@ -72,7 +72,10 @@ test-real-docker28: setup  ## run all Docker and Compose tests on Docker 28
 	@MESHD_DOCKER=28 $(LONG_TESTS) $(DOCKER_TESTS) $(ARGS)
 
 test-real-labs: setup  ## run the long lab tests and simulations
-	@$(LONG_TESTS) -m 'long and not real' $(ARGS)
+	@$(LONG_TESTS) -m 'long and not real and not alone' $(ARGS)
+
+test-real-large: setup  ## run 120 daemons and compare their costs with 12; needs an idle machine and 8 GB
+	@$(LONG_TESTS) --workers=0 -m alone tests/lab $(ARGS)
 
 test-real-platforms: setup  ## run the long tests for Debian 13 and Debian's kernels
 	@$(BIN)/python -m tests.platforms.suites full
@@ -102,7 +105,7 @@ bench: setup  ## run the benchmarks on this machine
 	@shopt -s nullglob; for script in tests/bench/bench_*.py; do echo "== $$script"; $(BIN)/python "$$script"; done
 
 soak: setup  ## run long simulations, property tests with many more examples, and random daemon kills
-	@MESHD_SOAK=1 $(BIN)/python -m pytest -q -p no:cacheprovider tests/sim tests/unit tests/kernel/policy tests/lab/faults/test_lab_healing.py tests/lab/networks/test_lab_bridge.py tests/lab/faults/test_lab_crash.py tests/lab/faults/test_lab_monkey.py tests/lab/faults/test_lab_soak.py $(ARGS)
+	@MESHD_SOAK=1 $(BIN)/python -m pytest -q -p no:cacheprovider tests/sim tests/unit tests/kernel/policy tests/lab/faults/test_lab_healing.py tests/lab/networks/test_lab_bridge.py tests/lab/faults/test_lab_crash.py tests/lab/faults/test_lab_monkey.py tests/lab/faults/test_lab_soak.py tests/lab/faults/test_lab_soak_commands.py $(ARGS)
 
 mutants: setup  ## inject bugs and list those that no test catches; ARGS: source files or folders
 	@tests/mutants/run $(or $(ARGS),--sample 40 meshd cli)

@@ -19,6 +19,7 @@ from meshctl.lab.host import OPERATOR_CODE, Host
 DEFAULT_DIR = ROOT / "default"
 HOST_VARIABLE = "MESHD_LAB_HOST"  # `meshctl lab exec` sets this variable to the lab host's directory
 HOSTS_MAX = 200  # hosts get 192.0.2.1 to 192.0.2.200; in practice, memory limits a lab to fewer
+STARTING_AT_ONCE = 4  # if all daemons of a large lab started together, they would time out
 
 
 class Lab:
@@ -113,7 +114,9 @@ class Lab:
         first.start()
         if others:
             token = first.json("token")["token"]
-            for host in others:
+            for number, host in enumerate(others):
+                if number >= STARTING_AT_ONCE:
+                    others[number - STARTING_AT_ONCE].wait_ready()
                 self._write_config(host, "join", token)
                 host.begin()
             for host in others:
