@@ -6,8 +6,9 @@ from meshd import shell
 from meshd.diagnose import trace
 from meshd.diagnose.facts import Step
 from meshd.model import Service
+from meshd.plan import portranges
 from meshd.runtime.cluster import Cluster
-from meshd.services import labelspec, spec
+from meshd.services import labelspec
 from meshd.state import labels
 from meshd.state.names import names_of
 
@@ -48,9 +49,11 @@ def with_mapping(
     name = f"{cluster.networks.shown(service.network)}/{service.name}"
     right = open_ports[0] if len(open_ports) == 1 else "PORT"
     ports = []  # the suggested command repeats every port, because --port replaces the whole list
-    for each in spec.port_maps(service.ports):
-        to = right if (each.port, each.protocol) == (port, "tcp") else each.target
-        ports.append(f"{each.port}:{to}/{each.protocol}")
+    for each in portranges.readable(service.ports):
+        if each.protocol == "tcp" and port in each.ports:
+            ports += [*map(str, each.without({port})), f"{port}:{right}/tcp"]
+        else:
+            ports.append(str(each))
     update = shell.meshctl("service", "update", name, *(word for each in ports for word in ("--port", each)))
     return msgspec.structs.replace(
         step,

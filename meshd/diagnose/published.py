@@ -16,11 +16,11 @@ from meshd.diagnose.facts import End, Facts, Seen, Silence, Step, Survey, Verdic
 from meshd.diagnose.path import AWAY
 from meshd.diagnose.trace import TraceRequest
 from meshd.model import EndpointId, HostId, Service, text_first, text_id, text_ip
+from meshd.plan import portranges
 from meshd.plan.desired import BRIDGED_DRIVERS
 from meshd.plan.publish import Publication, readable
 from meshd.policy import scenes
 from meshd.runtime.cluster import Cluster
-from meshd.services import spec
 from meshd.services.table import ServiceTable, service_id
 
 LISTED_MAX = 10  # limit on the published ports that a verdict lists
@@ -157,14 +157,15 @@ def publisher_at(
                     found = Publisher(name, [id_], each.inner + port - each.first)
     table = cluster.part(ServiceTable)
     for id_, service in table.items():
-        targets = {each.port: each.target for each in spec.port_maps(service.ports) if each.protocol == "tcp"}
-        for mapping in spec.port_maps(service.published):
-            name = f"service {service.name}"
-            listed.append(f"{mapping} by {name}")
-            matches = (mapping.port, mapping.protocol) == (port, "tcp") and mapping.target in targets
-            if found is None and matches and any(len(each) == len(ip.packed) for each in service.ips):
-                active = [each.id for each in table.backends(id_) if each.active]
-                found = Publisher(name, active, targets[mapping.target], service, mapping.target)
+        name, has_family = f"service {service.name}", any(len(each) == len(ip.packed) for each in service.ips)
+        for each_range in portranges.readable(service.published):
+            listed.append(f"{each_range} by {name}")
+            for ports in portranges.to_backends(each_range, portranges.readable(service.ports)):
+                if found is None and has_family and ports.clash(wanted) is not None:
+                    active = [each.id for each in table.backends(id_) if each.active]
+                    found = Publisher(
+                        name, active, ports.target_of(port), service, each_range.target_of(port)
+                    )
     return found, sorted(listed)
 
 

@@ -185,7 +185,7 @@ async def choose(
                 and next(taken.clashing(one), None) is None
                 and next(cluster.locks.publishing.clashing(one), None) is None
                 and next(cluster.published.clashing(one), None) is None
-                and (one.protocol, port) not in cluster.served.ports
+                and next(cluster.served.clashing(one), None) is None
             ):
                 if choice.anywhere:
                     begin += step + 1  # the next random choice continues from here, so the ports are adjacent
@@ -229,10 +229,11 @@ def reserved(cluster: Cluster, wanted: Sequence[Publication], endpoint: Endpoint
     """Reserve ports for an endpoint that is being created. Raises InUse naming the holder of a port."""
     coming = cluster.locks.publishing
     for one in wanted:
-        for (protocol, port), name in cluster.served.ports.items():
-            if protocol == one.protocol and one.first <= port < one.first + one.count:
-                what = f"port {port}/{PROTOCOL_NAMES[protocol]} is published on all hosts by service {name}"
-                raise Conflict(f"published: {what}", "choose another host port, or unpublish that service")
+        for service, ports in cluster.served.clashing(one):
+            port, name = f"{ports.clash(one)}/{ports.protocol}", cluster.served.services[service].name
+            where = "all hosts" if ports.where is None else ports.called()
+            what = f"port {port} is published on {where} by service {name}"
+            raise Conflict(f"published: {what}", "choose another host port, or unpublish that service")
         for id_, other in cluster.published.clashing(one):
             raise InUse(_has(one, other, f"endpoint {cluster.endpoints[id_].name}"), OTHER_PORT, [id_])
         for id_, other in coming.clashing(one):

@@ -7,8 +7,13 @@ VXLAN device. A ``bridge`` network has none, so it gets a dummy port: a veth pai
 
 import hashlib
 from collections import Counter
+from collections.abc import Iterator
+from typing import NamedTuple
 
 from meshd.model import HostId, NetworkId, Service
+from meshd.plan import portranges
+from meshd.plan.portranges import PortRange
+from meshd.plan.publish import PortIndex, Publication
 
 SERVICES_MAC = b"\x06meshd"
 """The MAC of every service. Endpoints' own MACs start with 02, so none has it by chance."""
@@ -19,6 +24,20 @@ def entry_mac(host: HostId) -> bytes:
     return b"\x06" + hashlib.blake2b(b"entry" + host, digest_size=5).digest()
 
 
+class Claim(NamedTuple):
+    """One ``--publish`` of a service."""
+
+    service: bytes  # the service's id
+    ports: PortRange
+
+
+def claims_of(id_: bytes, service: Service | None) -> list[Claim]:
+    """Return a service's published ports and port ranges."""
+    return [
+        Claim(id_, each) for each in dict.fromkeys(portranges.readable(service.published) if service else ())
+    ]
+
+
 class Served:
     """A lookup table of services, for planning the kernel state and finding published port conflicts."""
 
@@ -26,8 +45,9 @@ class Served:
         self.services: dict[bytes, Service] = {}
         self.networks: dict[NetworkId, bool] = {}
         """The networks that have services. The value is true if one of those services is published."""
-        self.ports: dict[tuple[int, int], str] = {}
-        """The name of the service that publishes each (IP protocol, port)."""
+        self.absent: set[Claim] = set()
+        """The claims on addresses that this host did not have when it last looked."""
+        self._claims: PortIndex[Claim] = PortIndex()
         self._counts: Counter[tuple[NetworkId, bool]] = Counter()
 
     def put(self, id_: bytes, service: Service | None) -> None:
@@ -35,10 +55,26 @@ class Served:
         before = self.services.pop(id_, None)
         if service is not None:
             self.services[id_] = service
+        for claim in claims_of(id_, before):
+            self._claims.remove(claim, claim.ports.on_all_addresses())
+        for claim in claims_of(id_, service):
+            self._claims.add(claim, claim.ports.on_all_addresses())
         for each, change in ((before, -1), (service, 1)):
             if each is not None:
                 self._counts[each.network, bool(each.published)] += change
                 self._recount(each.network)
+
+    def rivals(self, claim: Claim) -> Iterator[Claim]:
+        """Yield the claims of other services that need one of the same ports on the same address."""
+        for other, _ in self._claims.clashing(claim.ports.on_all_addresses()):
+            if other.service != claim.service and claim.ports.shared(other.ports):
+                yield other
+
+    def clashing(self, wanted: Publication) -> Iterator[Claim]:
+        """Yield the claims that keep an endpoint of this host from publishing ``wanted``."""
+        for claim, _ in self._claims.clashing(wanted):
+            if claim.ports.clash(wanted) is not None and (wanted.address or claim not in self.absent):
+                yield claim
 
     def published(self) -> set[NetworkId]:
         """Return the networks that every host must program, because they have a published service."""

@@ -6,6 +6,7 @@ from typing import NamedTuple
 
 from meshd.errors import BadRequest
 from meshd.model import Endpoint, Network, text_ip
+from meshd.plan import portranges
 from meshd.policy.decide import EGRESS, INGRESS, Policy, Verdict, decide
 from meshd.policy.peers import Peer, Role, address_peer, endpoint_peer
 from meshd.policy.selectors import (
@@ -22,7 +23,6 @@ from meshd.policy.selectors import (
     matches,
     prefix_of,
 )
-from meshd.services.spec import port_maps
 from meshd.state.internet import NOT_PUBLIC
 
 _Prefix = ipaddress.IPv4Network | ipaddress.IPv6Network
@@ -115,9 +115,10 @@ class Scene(NamedTuple):
             key[0] == asked.protocol and asked.first in (key[1], to) for key, to in service.targets.items()
         ):
             return asked
-        for each in port_maps(self.published.get(destination.service, ())):
-            if (each.protocol, each.port) == (asked.protocol, asked.first):
-                return Ports(each.protocol, each.target, each.target)
+        for each in portranges.readable(self.published.get(destination.service, ())):
+            in_family = not source.peer.ip or each.has_family(4 if len(source.peer.ip) == 4 else 6)
+            if each.protocol == asked.protocol and asked.first in each.ports and in_family:
+                return Ports(each.protocol, each.target_of(asked.first), each.target_of(asked.first))
         return asked
 
     def _outcome(self, source: Party, destination: Party, port: Ports) -> Outcome:

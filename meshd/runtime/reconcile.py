@@ -165,6 +165,10 @@ class Reconciler:
         """Delete elements that packets have added to a ruleset's dynamic nftables sets."""
         await self.in_kernel_thread(self._rulesets.tables(ruleset).unlearn, learned)
 
+    async def relearn(self, ruleset: Ruleset, old: Iterable[Element], new: dict[Element, Usage]) -> bool:
+        """Replace elements of a ruleset's dynamic nftables sets. Return False if the kernel refuses."""
+        return await self.in_kernel_thread(self._rulesets.tables(ruleset).relearn, old, new)
+
     async def remove_rulesets(self) -> None:
         """Undo the remaining firewall changes after this host has left the cluster. Raises KernelError."""
         for tables in self._rulesets.release():

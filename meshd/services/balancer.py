@@ -7,12 +7,12 @@ from collections.abc import Collection, Iterator, Mapping, Set
 from contextlib import contextmanager
 
 from meshd.model import Attachment, Endpoint, EndpointId, HostId, Network, NetworkId, Service
+from meshd.plan import portranges
 from meshd.plan.elements import Elements
-from meshd.plan.served import Served
-from meshd.services import elements, flows, resets, rules
-from meshd.services.hostports import HostPort, published_ports
+from meshd.plan.served import Claim, Served
+from meshd.services import elements, flows, pools, resets, rules
+from meshd.services.publishing import Publishing
 from meshd.services.returnpath import ReturnPaths
-from meshd.services.spec import PROTOCOLS, PortMap, port_maps
 from meshd.services.table import Backend, ServiceId, ServiceTable
 from meshd.state.endpoints import EndpointIndex
 from meshd.state.readiness import Flows
@@ -38,13 +38,7 @@ class Balancer:
         self.published = rules.published()
         self.return_paths = ReturnPaths(self.published)
         self.rulesets = (self.rules, self.published)
-        self.publishers: dict[HostPort, set[ServiceId]] = {}
-        """The services that publish each host port. A port has several only if hosts claimed it at once."""
-        self.closed: set[HostPort] = set()
-        """Published ports that are not forwarded, because something else on this host may be using them.
-
-        After changing this set, call ``refresh_port`` for each affected port.
-        """
+        self.publishing = Publishing(me, self.rules, served)
         self.stale_flows = flows.StaleFlows()
         self.ending = resets.Ending()
         self._verdicts: dict[ServiceId, dict[bytes, Flows]] = {}
@@ -54,7 +48,7 @@ class Balancer:
         # the endpoint stays here until it is detached, so that its open connections keep working.
         self._routed: dict[ServiceId, dict[EndpointId, Endpoint]] = {}
         self._routed_for: dict[EndpointId, set[ServiceId]] = {}
-        self._udp: dict[ServiceId | HostPort, flows.Targets] = {}
+        self._udp: dict[tuple[ServiceId, bool], flows.Targets] = {}  # the flag is true for published ports
         # The local backends of services that have a published port. Their replies must return through the
         # host that the client connected to.
         self._returning: set[tuple[ServiceId, EndpointId]] = set()
@@ -66,39 +60,29 @@ class Balancer:
         before, service = self._served.services.get(id_), self._table.get(id_)
         if before is not service:
             self._replace(id_, before, service)
+            for rival in self.publishing.replace(id_, before, service):
+                self._forward(rival, self._backends(rival))
+        backends = self._backends(id_)
         if service is None:
             self.rules.put(id_, {})
-            self._note_udp(id_, {})
+            self._note_udp((id_, False), {})
             self._verdicts.pop(id_, None)
         else:
-            self._balance(id_, service, self._table.backends(id_))
-        ports = {port for each in (before, service) if each is not None for port in published_ports(each)}
-        for port in ports:
-            self.refresh_port(port)
+            self._balance(id_, service, backends)
+        self._forward(id_, backends)
 
-    def owner(self, port: HostPort) -> ServiceId | None:
-        """Return the service that gets a published port. If several publish the port, the oldest wins."""
-        services = self._served.services
-        return min(
-            self.publishers.get(port, ()), key=lambda id_: (services[id_].created_ms, id_), default=None
-        )
+    def ports_checked(self, taken: Mapping[Claim, Set[int]]) -> None:
+        """Forward the published ports that have been found free. ``taken`` has those that are not."""
+        for id_ in self.publishing.checked(taken):
+            self._forward(id_, self._backends(id_))
 
-    def refresh_port(self, port: HostPort) -> None:
-        """Recompute the nftables set elements that forward a published host port to a service's backends."""
-        id_, key = self.owner(port), (PROTOCOLS[port[1]], port[0])
-        service = None if id_ is None else self._table.get(id_)
-        if service is None:
-            self._served.ports.pop(key, None)
-        else:
-            self._served.ports[key] = service.name
-        mapped = None if service is None or port in self.closed else _to_backends(service, port)
-        if id_ is None or service is None or mapped is None:
-            self.rules.put(port, {})
-            self._note_udp(port, {})
-            return
-        backends = self._table.backends(id_)
-        self.rules.put(port, elements.of_host_port(self.rules, service, mapped, backends, self._me))
-        self._note_udp(port, flows.targets(service, [mapped], backends, host=True))
+    def _backends(self, id_: ServiceId) -> list[Backend]:
+        return self._table.backends(id_) if id_ in self._table else []
+
+    def _forward(self, id_: ServiceId, backends: list[Backend]) -> None:
+        self.publishing.balance(id_, backends)
+        service, ports = self._served.services.get(id_), self.publishing.forwarded(id_)
+        self._note_udp((id_, True), flows.targets(service, ports, backends, host=True) if service else {})
 
     def endpoint_changed(self, id_: EndpointId, before: Endpoint | None) -> None:
         """Handle an added, changed or removed endpoint.
@@ -135,12 +119,7 @@ class Balancer:
         if was_served != (known.network in self._served.networks):
             for local in self._endpoints.at(known.network, self._me):
                 self._put_local(local, self._endpoints[local])
-        for port in published_ports(before) if before is not None else ():
-            self.publishers[port].discard(id_)
-            if not self.publishers[port]:
-                del self.publishers[port]
-        for port in published_ports(service) if service is not None else ():
-            self.publishers.setdefault(port, set()).add(id_)
+        self.rules.put(("ports", id_), pools.of_ports(self.rules, service) if service else {})
         for endpoint_id, endpoint in list(self._routed.get(id_, {}).items()):
             if service is None:
                 self._unroute(id_, endpoint_id)
@@ -149,11 +128,13 @@ class Balancer:
 
     def _balance(self, id_: ServiceId, service: Service, backends: list[Backend]) -> None:
         network = self._networks[service.network]
-        self.rules.put(id_, elements.of_service(self.rules, service, network, backends))
+        found = elements.of_service(self.rules, service, network, backends)
+        self.rules.put(id_, found | pools.of_service(self.rules, service, backends))
         for backend in backends:
             if backend.id not in self._routed.get(id_, ()):
                 self._route(id_, service, backend.id, backend.endpoint)
-        self._note_udp(id_, flows.targets(service, port_maps(service.ports), backends, host=False))
+        ports = portranges.readable(service.ports)
+        self._note_udp((id_, False), flows.targets(service, ports, backends, host=False))
         before, self._verdicts[id_] = self._verdicts.get(id_, {}), resets.verdicts(backends)
         self.ending.note(service, before, self._verdicts[id_])
 
@@ -205,7 +186,7 @@ class Balancer:
         finally:
             self._put_local(id_, self._endpoints.get(id_))
 
-    def _note_udp(self, owner: ServiceId | HostPort, targets: flows.Targets) -> None:
+    def _note_udp(self, owner: tuple[ServiceId, bool], targets: flows.Targets) -> None:
         self.stale_flows.note(self._udp.pop(owner, {}), targets)
         if targets:
             self._udp[owner] = targets
@@ -217,12 +198,3 @@ class Balancer:
 def _place(endpoint: Endpoint | None) -> tuple[object, ...]:
     """Return the fields of a backend that its nftables set elements depend on."""
     return () if endpoint is None else (endpoint.network, endpoint.host, endpoint.mac, endpoint.ips)
-
-
-def _to_backends(service: Service, port: HostPort) -> PortMap | None:
-    """Return the mapping from a published host port to the backends' port, or None if there is none."""
-    own = {(each.port, each.protocol): each.target for each in port_maps(service.ports)}
-    for each in port_maps(service.published):
-        if (each.port, each.protocol) == port and (each.target, each.protocol) in own:
-            return each._replace(target=own[each.target, each.protocol])
-    return None

@@ -11,11 +11,11 @@ from meshd.alarms import AlarmKind
 from meshd.errors import KernelError
 from meshd.plan import names
 from meshd.plan.changes.stale_flows import FlowChanges
+from meshd.plan.served import Claim
 from meshd.runtime.cluster import Cluster
 from meshd.services import flows, hostports, resets
 from meshd.services.balancer import Balancer
 from meshd.services.elements import family
-from meshd.services.hostports import HostPort
 from meshd.services.table import ServiceId, ServiceTable
 
 log = structlog.get_logger("meshd.services")
@@ -37,10 +37,8 @@ class DataPlane:
         self._changed = trio.Event()
         self._chores = trio.Event()
         self._tidying = trio.Lock()
-        # The published ports that were free on this host when meshd began to forward them.
-        self._free: set[HostPort] = set()
         self._ports_due = False
-        self._alarmed: set[HostPort] = set()
+        self._alarmed: set[str] = set()  # the subjects of the alarms about published ports
         # The bridges of internal networks for which routing rules are installed.
         self._ruled: set[str] = set()
         self._rules_due = True  # whether to write the routing rules for internal networks' services again
@@ -66,10 +64,6 @@ class DataPlane:
         if known is None or before is service:
             balancer.refresh(id_)
             return
-        added = {*hostports.published_ports(service)} - balancer.publishers.keys() if service else set()
-        if self._running:
-            balancer.closed |= added  # new published ports stay closed until they are known to be free
-            self._free -= added
         self._ports_due |= any(each is not None and each.published for each in (before, service))
         state = served.networks.get(known.network)
         balancer.refresh(id_)
@@ -80,7 +74,7 @@ class DataPlane:
 
     async def follow(self) -> None:
         """Recompute the services that have changed, until cancelled."""
-        self._running = True
+        self._running = self.balancer.publishing.checks_first = True
         while True:
             self._changed = trio.Event()
             await self._refresh_all()
@@ -125,7 +119,7 @@ class DataPlane:
     async def recheck(self) -> None:
         """Look for new conflicts over published ports, and restore the routing rules. Raises KernelError."""
         self.follow_hosts()
-        self._ports_due |= bool(self.balancer.publishers)
+        self._ports_due |= bool(self.balancer.publishing.closed)
         self._rules_due |= bool(self._ruled)
         if self._routed_back:
             self._routed_back = None
@@ -160,52 +154,42 @@ class DataPlane:
             self._routed_back = marks
 
     async def _check_ports(self) -> None:
-        """Start forwarding the published ports that are free on this host, and raise alarms for the others.
+        """Start forwarding the published ports that are free on this host, and report the others."""
+        served, claims = self._cluster.served, [*self.balancer.publishing.closed]
+        users = await hostports.PortUsers.read(self._cluster)
+        holders = {
+            claim: users.holders(claim.ports, map(family, served.services[claim.service].ips))
+            for claim in claims
+            if claim in self.balancer.publishing.closed
+        }
+        served.absent = {claim for claim in holders if not users.has_address(claim.ports)}
+        self.balancer.ports_checked({claim: {*ports} for claim, ports in holders.items()})
+        self._report(holders)
 
-        If a program binds a port after meshd has begun to forward it, the service keeps the port. Otherwise
-        any local user could disable the service.
-        """
-        balancer, services = self.balancer, self._cluster.served.services
-        asked: dict[tuple[int, ...], list[HostPort]] = {}
-        for port in balancer.publishers:
-            if (id_ := balancer.owner(port)) is not None:
-                asked.setdefault(tuple(map(family, services[id_].ips)), []).append(port)
-        taken: dict[HostPort, str] = {}
-        for families, ports in asked.items():
-            found = await hostports.taken_here(self._cluster, hostports.Question(ports, [*families]))
-            taken |= {each.port: each.holder for each in found}
-        checked = {port for ports in asked.values() for port in ports} & balancer.publishers.keys()
-        self._free = (self._free | (checked - taken.keys())) & balancer.publishers.keys()
-        closed = (balancer.closed - checked) & balancer.publishers.keys() | (checked - self._free)
-        changed, balancer.closed = closed ^ balancer.closed, closed
-        for port in changed:
-            balancer.refresh_port(port)
-        self._report({port: taken.get(port, "") for port in checked})
-
-    def _report(self, holders: dict[HostPort, str]) -> None:
+    def _report(self, holders: dict[Claim, dict[int, str]]) -> None:
         """Update the alarms for published ports that another program, endpoint or service also uses."""
-        cluster, balancer, services = self._cluster, self.balancer, self._cluster.served.services
-        alarms = {}
-        for port, holder in holders.items():
-            owner = balancer.owner(port)
-            if owner is None:
+        cluster, publishing, services = self._cluster, self.balancer.publishing, self._cluster.served.services
+        here, alarms = cluster.host_name(cluster.me), {}
+        for claim, taken in holders.items():
+            ports, name, winners = claim.ports, services[claim.service].name, publishing.winners(claim)
+            if not (winners or taken):
                 continue
-            where = f"port {port[0]}/{port[1]} on {cluster.host_name(cluster.me)}"
-            loser = min(balancer.publishers[port] - {owner}, default=owner)
-            name = services[loser].name
-            if loser != owner:
-                summary = f"service {name} cannot publish {where}: service {services[owner].name} has it"
-            elif holder and port in balancer.closed:
-                summary = f"service {name} cannot publish {where}: it is taken by {holder}"
-            elif holder:
-                summary = f"{holder} gets no traffic to {where}: service {name} publishes it"
+            closed = publishing.closed[claim]
+            port = ports.shared(winners[0].ports)[0] if winners else min(closed or taken)
+            where = f"port {ports._replace(port=port, size=1).called()} on {here}"
+            if winners:
+                winner = services[winners[0].service].name
+                summary = f"service {name} cannot publish {where}: service {winner} has it"
+            elif closed:
+                summary = f"service {name} cannot publish {where}: it is taken by {taken[port]}"
             else:
-                continue
-            remedy = shell.meshctl("service", "inspect", loser.hex())
+                summary = f"{taken[port]} gets no traffic to {where}: service {name} publishes it"
+            remedy = shell.meshctl("service", "inspect", claim.service.hex())
             hint = "free the port, or publish the service on another one; see"
-            alarms[port] = PORT_TAKEN(summary, hint, remedy=remedy, subject=f"{port[0]}/{port[1]}")
-        for port in self._alarmed - alarms.keys():
-            cluster.alarms.clear(PORT_TAKEN, f"{port[0]}/{port[1]}")
+            if winners or ports.called() not in alarms:
+                alarms[ports.called()] = PORT_TAKEN(summary, hint, remedy=remedy, subject=ports.called())
+        for subject in self._alarmed - alarms.keys():
+            cluster.alarms.clear(PORT_TAKEN, subject)
         for alarm in alarms.values():
             cluster.alarms.report(alarm)
         self._alarmed = {*alarms}

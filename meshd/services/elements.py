@@ -1,16 +1,14 @@
 """Computes the nftables set elements for services, backends and hosts. rules.py declares the sets. No I/O."""
 
-import hashlib
-import struct
 from collections.abc import Iterable, Sequence
 
 from meshd.model import Endpoint, HostId, Network, NetworkId, Service
-from meshd.plan import names
+from meshd.plan import names, portranges
 from meshd.plan.elements import Elements, Value
+from meshd.plan.portranges import PROTOCOLS, PortRange
 from meshd.plan.rulesets import Ruleset
 from meshd.plan.served import SERVICES_MAC, entry_mac
-from meshd.services.rules import AFFINITY, AFFINITY_SLOTS, EXACT_MAX, WIDE_SLOTS
-from meshd.services.spec import PROTOCOLS, PortMap, port_maps
+from meshd.services.rules import EXACT_MAX, WIDE_SLOTS
 from meshd.services.table import Backend
 
 ZONES = range(0x1000, 0x4000)
@@ -18,8 +16,6 @@ ZONES = range(0x1000, 0x4000)
 
 A zone's number is also used as a firewall mark, so the range avoids the mark bits of kube-proxy.
 """
-
-_SCORES = struct.Struct(f"!{AFFINITY_SLOTS}I")
 
 
 def family(ip: bytes) -> int:
@@ -32,26 +28,31 @@ def address_in(endpoint: Endpoint, version: int) -> bytes | None:
     return next((ip for ip in endpoint.ips if family(ip) == version), None)
 
 
-def slots(backends: Iterable[Backend], version: int, *, affinity: bool) -> tuple[int, list[bytes]]:
-    """Assign the active backends to slots (hash buckets). Return the slot count and each slot's address.
+def is_pooled(service: Service, ports: PortRange) -> bool:
+    """Return whether a service's own or published ``ports`` use its pool of slots (pools.py)."""
+    return service.affinity or not ports.is_plain
 
-    With ``affinity``, each slot goes to the backend with the highest hash (rendezvous hashing). All hosts
-    choose the same backend, and when a backend is added or removed, only that backend's clients move. With
-    ``affinity`` and several backends, the constant AFFINITY is returned in place of the slot count.
-    """
-    active = {each.id: ip for each in backends if (ip := each.address(version))}
-    ips = list(active.values())
-    if affinity and len(ips) > 1:
-        scores = (_SCORES.unpack(hashlib.shake_128(id_).digest(_SCORES.size)) for id_ in active)
-        return AFFINITY, [ips[column.index(max(column))] for column in zip(*scores, strict=True)]
+
+def slots(backends: Iterable[Backend], version: int) -> tuple[int, list[bytes]]:
+    """Assign the active backends to slots (hash buckets). Return the slot count and each slot's address."""
+    ips = [ip for each in backends if (ip := each.address(version))]
     if len(ips) > EXACT_MAX:
         return WIDE_SLOTS, [ips[slot % len(ips)] for slot in range(WIDE_SLOTS)]
     return len(ips), ips
 
 
+def entry_slots(
+    service: Service, backends: Sequence[Backend], version: int, me: HostId
+) -> tuple[int, list[bytes]]:
+    """Return ``slots`` for a published port. Local backends are preferred, unless the service spreads."""
+    local = [each for each in backends if each.endpoint.host == me and each.address(version)]
+    return slots(backends if service.spread else local or backends, version)
+
+
 def of_service(rules: Ruleset, service: Service, network: Network, backends: Sequence[Backend]) -> Elements:
     """Return the nftables set elements that balance connections to a service over its active backends."""
     bridge = names.bridge(service.network)
+    plain = [each for each in portranges.readable(service.ports) if not is_pooled(service, each)]
     found = {rules.key("watched", SERVICES_MAC): b""}
     if network.internal:
         found[rules.key("internal", bridge)] = b""
@@ -62,28 +63,24 @@ def of_service(rules: Ruleset, service: Service, network: Network, backends: Seq
         found[rules.key(f"reachable{version}", bridge, ip)] = b""
         if network.host_access or (network.driver == "bridge" and not network.internal):
             found[rules.key(f"from_host{version}", ip)] = b""
-        size, ips = slots(backends, version, affinity=service.affinity)
-        for port in port_maps(service.ports):
+        size, ips = slots(backends, version)
+        for port in plain:
             key = (ip, PROTOCOLS[port.protocol], port.port)
             found |= _balanced(rules, f"sizes{version}", f"slots{version}", key, size, ips, port.target)
     return found
 
 
 def of_host_port(
-    rules: Ruleset, service: Service, port: PortMap, backends: Sequence[Backend], me: HostId
+    rules: Ruleset, service: Service, port: PortRange, backends: Sequence[Backend], me: HostId
 ) -> Elements:
     """Return the nftables set elements that forward a published host port to a service's backends.
 
-    ``port`` maps the host port to the backends' port. Local backends are preferred, unless the service has
-    client affinity: then every host must give a client the same backend.
+    ``port`` maps the host port to the backends' port.
     """
     found: Elements = {}
     key = (PROTOCOLS[port.protocol], port.port)
-    local = [] if service.affinity else [each for each in backends if each.endpoint.host == me]
     for version in map(family, service.ips):
-        size, ips = slots(local, version, affinity=False)
-        if not size:
-            size, ips = slots(backends, version, affinity=service.affinity)
+        size, ips = entry_slots(service, backends, version, me)
         found[rules.key(f"ports{version}", *key)] = b""
         found |= _balanced(rules, f"port_sizes{version}", f"port_slots{version}", key, size, ips, port.target)
     return found

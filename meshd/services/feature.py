@@ -7,7 +7,7 @@ from meshd.feature import Feature
 from meshd.model import Endpoint, HostId, Kind, Rank, Service
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.hooks import Hooks, Job
-from meshd.services import hostports, manage, records
+from meshd.services import hostports, manage, pins, records
 from meshd.services.dataplane import DataPlane
 from meshd.services.routes import ROUTES
 from meshd.services.table import ServiceTable
@@ -19,6 +19,7 @@ RECHECK_S = 10.0
 def _hooks(cluster: Cluster) -> Hooks:
     table = ServiceTable(cluster.networks, cluster.endpoints)
     plane = DataPlane(cluster, table)
+    exchange = pins.PinExchange(cluster, table, plane.balancer.rules)
     failed: set[HostId] = set()
 
     def index_service(change: Change) -> None:
@@ -66,14 +67,17 @@ def _hooks(cluster: Cluster) -> Hooks:
             Kind.LOCAL_NETWORK: index_network,
         },
         on_record={Kind.SERVICE: release_address},
-        tasks=[plane.follow, plane.do_chores],
+        tasks=[plane.follow, plane.do_chores, exchange.run],
         on_leave=[plane.withdraw],
         jobs=[
             Job(plane.recheck, every_s=RECHECK_S),
             Job(functools.partial(manage.tidy_local, cluster), every_s=RECHECK_S),
         ],
         rulesets=plane.balancer.rulesets,
-        queries=[hostports.QUERY.answered_by(functools.partial(hostports.taken_here, cluster))],
+        queries=[
+            hostports.QUERY.answered_by(functools.partial(hostports.taken_here, cluster)),
+            pins.QUERY.answered_by(exchange.receive),
+        ],
     )
 
 

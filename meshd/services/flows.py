@@ -11,15 +11,15 @@ from typing import NamedTuple
 from meshd.model import Service
 from meshd.plan.changes.stale_flows import ConntrackEntry
 from meshd.plan.names import NAME_SERVERS
+from meshd.plan.portranges import PortRange
 from meshd.services.elements import address_in, family
-from meshd.services.spec import PortMap
 from meshd.services.table import Backend
 from meshd.state.readiness import Flows
 
 LOOPBACK_V4 = 127
 
 Target = tuple[bytes, int]
-"""A backend's address and port."""
+"""A backend's address, and the port to which a frontend's first port leads."""
 
 REFUSED: dict[int, Target] = {ip.version: (ip.packed, 0) for ip in map(ip_address, NAME_SERVERS)}
 """By IP version: an address and port (0) at which nothing can listen.
@@ -29,18 +29,18 @@ On an internal network, flows are sent there if their service has no active back
 
 
 class Frontend(NamedTuple):
-    """A UDP port that clients send to."""
+    """A UDP port or port range that clients send to."""
 
     version: int  # 4 or 6
-    ip: bytes | None  # a service's address, or None for all addresses of this host
-    port: int
+    ip: bytes | None  # a service's address, or None for this host's addresses
+    ports: PortRange  # its target is 0, because a frontend stays the same if the backends' port changes
 
 
 Targets = dict[Frontend, frozenset[Target]]
 
 
 def targets(
-    service: Service, ports: Iterable[PortMap], backends: Sequence[Backend], *, host: bool
+    service: Service, ports: Iterable[PortRange], backends: Sequence[Backend], *, host: bool
 ) -> Targets:
     """Map each of a service's UDP ports to the backends whose existing flows may continue.
 
@@ -53,8 +53,8 @@ def targets(
         usable = [(each, own) for each in backends if (own := address_in(each.endpoint, family(ip)))]
         staying = [own for each, own in usable if each.flows_at(own) is Flows.KEEP]
         refused = () if any(each.address(family(ip)) for each in backends) else (REFUSED[family(ip)],)
-        for port in udp:
-            frontend = Frontend(family(ip), None if host else ip, port.port)
+        for port in (each for each in udp if each.has_family(family(ip))):
+            frontend = Frontend(family(ip), None if host else ip, port._replace(target=0))
             found[frontend] = frozenset((*refused, *((own, port.target) for own in staying)))
     return found
 
@@ -65,12 +65,14 @@ class StaleFlows:
     def __init__(self) -> None:
         self._allowed: Targets = {}  # for each UDP port still in use: the backends whose flows are kept
         self._closed: Targets = {}  # for each UDP port that was removed: its former backends
+        self._by_port: dict[tuple[int, bytes | None, int], list[Frontend]] = {}  # built when first needed
 
     def __bool__(self) -> bool:
         return bool(self._allowed or self._closed)
 
     def note(self, before: Mapping[Frontend, frozenset[Target]], after: Targets) -> None:
         """Note that the backends behind a service's UDP ports have changed from ``before`` to ``after``."""
+        self._by_port = {}
         for frontend, allowed in after.items():
             self._closed.pop(frontend, None)
             if frontend not in before or frontend in self._allowed or before[frontend] - allowed:
@@ -81,13 +83,23 @@ class StaleFlows:
 
     def ports(self) -> set[int]:
         """Return the destination ports of the flows that may be stale."""
-        return {frontend.port for frontend in (*self._allowed, *self._closed)}
+        return {port for frontend in (*self._allowed, *self._closed) for port in frontend.ports.ports}
 
     def is_stale(self, flow: ConntrackEntry, local: Set[bytes]) -> bool:
         """Return whether a UDP flow must be deleted. ``local`` holds this host's addresses."""
-        version, target = family(flow.dst), (flow.from_, flow.from_port)
+        if not self._by_port:
+            for each in (*self._allowed, *self._closed):  # a port that is still in use comes first
+                for port in each.ports.ports:
+                    self._by_port.setdefault((each.version, each.ip, port), []).append(each)
+        version = family(flow.dst)
         to_host = flow.dst in local or (version == 4 and flow.dst[0] == LOOPBACK_V4)
-        frontend = Frontend(version, None if to_host else flow.dst, flow.dport)
-        if frontend in self._allowed:
-            return target not in self._allowed[frontend]
-        return frontend in self._closed and (not to_host or target in self._closed[frontend])
+        for frontend in self._by_port.get((version, None if to_host else flow.dst, flow.dport), ()):
+            offset = flow.dport - frontend.ports.port if flow.from_port else 0
+            target = flow.from_, flow.from_port - offset
+            if not frontend.ports.has_address(flow.dst):
+                continue
+            if frontend in self._allowed:
+                return target not in self._allowed[frontend]
+            if not to_host or target in self._closed[frontend]:
+                return True
+        return False

@@ -9,13 +9,12 @@ from meshd.errors import Conflict
 from meshd.hosts import queries
 from meshd.kernel.firewall.nft import ForeignPort
 from meshd.kernel.host.sockets import Listener
-from meshd.model import HostId, Service, text_first
+from meshd.model import HostId, text_first
 from meshd.plan import portranges, publish
-from meshd.plan.portranges import PortRange
+from meshd.plan.portranges import PROTOCOLS, PortRange
 from meshd.plan.publish import PortIndex, Publication
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.query import Query
-from meshd.services.spec import PROTOCOLS, port_maps
 
 NAMED_MAX = 5  # limit on the conflicts named in one error
 
@@ -40,11 +39,6 @@ class Taken(msgspec.Struct, frozen=True):
 
 
 QUERY = Query("service-ports", Question, list[Taken])
-
-
-def published_ports(service: Service) -> list[HostPort]:
-    """Return the host ports that a service publishes."""
-    return [(each.port, each.protocol) for each in port_maps(service.published)]
 
 
 class PortUsers:

@@ -18,7 +18,8 @@ packet's priority, because changing its mark could change its route. A verdict m
 would be simpler, but the kernel validates all of it at every change. The hash has a fixed seed, so
 connections keep their backends even if conntrack is flushed. A connection without a backend is rejected. On
 an internal network ``reject`` has no route to the client, so the connection is sent to port 0 of the name
-server's address instead, where no socket can listen.
+server's address instead, where no socket can listen. poolrules.py continues these chains for port ranges,
+ports that are published on an address, and affinity.
 
 ``published``. The host that a client calls is the *entry host*. It forwards packets to a remote backend from
 a source MAC of its own, its *entry MAC*. The backend's host tracks the connection in a separate conntrack
@@ -36,12 +37,11 @@ from meshd.plan import names
 from meshd.plan.elements import SetSpec
 from meshd.plan.rulesets import OnAttach, Ruleset
 from meshd.plan.served import SERVICES_MAC, entry_mac
+from meshd.services import poolrules
 
 EXACT_MAX = 64  # a service with up to this many backends has one slot (hash bucket) for each
 WIDE_SLOTS = 1024  # the number of hash buckets if a service has more than EXACT_MAX backends
-AFFINITY_SLOTS = 256
-# Stands in place of a service's number of hash buckets if the service has client affinity. Only the client's
-# address is then hashed, into AFFINITY_SLOTS buckets.
+# Stands in place of a service's number of hash buckets if the service has client affinity (poolrules.py).
 AFFINITY = 0xFFFE
 
 _VERSION = re.compile(r"(?<=[a-z])V\b")
@@ -116,6 +116,9 @@ _INET = """\
 		meta priority set IPV daddr . meta l4proto . th dport map @m_sizesV jump m_draw
 		meta l4proto { tcp, udp } \
 dnat IPV to IPV daddr . meta l4proto . th dport . meta priority map @m_slotsV
+		meta priority set IPV daddr map @m_pool_sizesV jump m_draw
+		meta l4proto { tcp, udp } dnat IPV to IPV daddr . meta priority map @m_pool_slotsV \
+: IPV daddr . meta l4proto . th dport map @m_pool_portsV
 		meta l4proto { tcp, udp } iifname @m_internal dnat IPV to NAME_SERVERV:0
 		iifname @m_internal drop
 		goto m_refuse
@@ -125,6 +128,9 @@ dnat IPV to IPV daddr . meta l4proto . th dport . meta priority map @m_slotsV
 		meta nfproto ipvV meta priority set meta l4proto . th dport map @m_port_sizesV jump m_draw
 		meta nfproto ipvV meta l4proto { tcp, udp } \
 dnat IPV to meta l4proto . th dport . meta priority map @m_port_slotsV
+		ip daddr 127.0.0.0/8 meta iiftype != loopback return
+		IPV daddr set IPV daddr . ct protocol . th dport map @m_entriesV goto m_entered
+		meta nfproto ipvV meta l4proto . th dport @m_boundV return
 		goto m_refuse
 	}
 
@@ -215,6 +221,7 @@ def services(me: HostId, on_attach: OnAttach | None = None) -> Ruleset:
             "self_sources": SetSpec("inet", (ip, ip), (ip,)),
         }
         sets |= {name + version: spec for name, spec in per_family.items()}
+    sets |= poolrules.SETS
     bridge = _render(_BRIDGE).replace("ENTRY_MAC", text_mac(entry_mac(me)))
     return Ruleset("services", sets, {"bridge": bridge, "inet": _inet()}, on_attach=on_attach)
 
@@ -235,14 +242,14 @@ def published() -> Ruleset:
 @functools.cache
 def _inet() -> str:
     draws = {size: f"IPV saddr . th sport mod {size}" for size in (*range(2, EXACT_MAX + 1), WIDE_SLOTS)}
-    draws[AFFINITY] = f"IPV saddr mod {AFFINITY_SLOTS}"
     chains = "".join(
         f"\n\tchain m_of{size} {{\n\t\tmeta priority set jhash {draw} seed 0x1\n\t}}\n"
         for size, draw in draws.items()
     )
     verdicts = ", ".join(f"0:{size:x} : goto m_of{size}" for size in draws)
+    verdicts += f", 0:{AFFINITY:x} : goto m_affinity"
     draw = f"\n\tchain m_draw {{\n\t\tmeta priority vmap {{ {verdicts} }}\n\t\tmeta priority set 0:0\n\t}}\n"
-    return _render(_INET + draw + chains)
+    return _render(_INET + poolrules.CHAINS + draw + chains)
 
 
 @functools.cache

@@ -176,6 +176,13 @@ class Firewall:
         if self.socket.commit(delete):
             self.socket.commit([*add, *delete], whole=True)
 
+    def relearn(self, old: Iterable[Element], new: Mapping[Element, Usage]) -> bool:
+        """Replace elements of dynamic sets in one transaction. Return False if a packet changed one first."""
+        deletes = nftelements.delete(self.table, dict.fromkeys(old, b""), self._sets)
+        return not self.socket.commit(
+            [*deletes, *nftelements.put_expiring(self.table, new, self._sets)], whole=True
+        )
+
     def set(self, text: str, elements: Mapping[Element, bytes] | None = None) -> bool:
         """Replace the tables with ``text`` and ``elements`` in one transaction. An empty text deletes them.
 

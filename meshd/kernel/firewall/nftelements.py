@@ -55,6 +55,13 @@ def put(table: str, elements: Mapping[Element, bytes], sets: Mapping[str, SetSpe
     return _messages(NFT_MSG_NEWSETELEM, frames.CREATE, table, elements, sets)
 
 
+def put_expiring(table: str, elements: Mapping[Element, Usage], sets: Mapping[str, SetSpec]) -> list[bytes]:
+    """Pack the messages that add elements with a remaining lifetime to sets or maps that have a timeout."""
+    left_ms = {of: round(usage.expires_s * 1000) for of, usage in elements.items()}
+    data = {of: usage.data for of, usage in elements.items()}
+    return _messages(NFT_MSG_NEWSETELEM, frames.CREATE, table, data, sets, left_ms)
+
+
 def delete(table: str, elements: Mapping[Element, bytes], sets: Mapping[str, SetSpec] = SETS) -> list[bytes]:
     """Pack the messages that delete elements from nftables sets and maps."""
     return _messages(NFT_MSG_DELSETELEM, 0, table, elements, sets)
@@ -81,7 +88,8 @@ def parse_usage(name: str, chunk: bytes) -> Iterator[tuple[Element, Usage]]:
     for element, fields in _parse(name, chunk):
         counter = _value(fields.get(NFTA_SET_ELEM_EXPR, b""), NFTA_EXPR_DATA)
         packets = int.from_bytes(_value(counter, NFTA_COUNTER_PACKETS), "big")
-        yield element, Usage(packets, int.from_bytes(fields.get(NFTA_SET_ELEM_EXPIRATION, b""), "big") / 1000)
+        left_s = int.from_bytes(fields.get(NFTA_SET_ELEM_EXPIRATION, b""), "big") / 1000
+        yield element, Usage(packets, left_s, _value(fields.get(NFTA_SET_ELEM_DATA, b"")))
 
 
 def _parse(name: str, chunk: bytes) -> Iterator[tuple[Element, dict[int, bytes]]]:
@@ -94,7 +102,12 @@ def _parse(name: str, chunk: bytes) -> Iterator[tuple[Element, dict[int, bytes]]
 
 
 def _messages(
-    kind: int, flags: int, table: str, elements: Mapping[Element, bytes], sets: Mapping[str, SetSpec]
+    kind: int,
+    flags: int,
+    table: str,
+    elements: Mapping[Element, bytes],
+    sets: Mapping[str, SetSpec],
+    left_ms: Mapping[Element, int] | None = None,
 ) -> list[bytes]:
     messages = []
     for name, group in itertools.groupby(sorted(elements), lambda element: element.set):
@@ -102,7 +115,8 @@ def _messages(
         count = min(NFT_ELEMENTS_A_MESSAGE, _LIST_BYTES // (len(keys[0].key) + _ELEMENT_BYTES))
         for start in range(0, len(keys), count):
             packed = b"".join(
-                _element(of.key, elements[of], spec.interval) for of in keys[start : start + count]
+                _element(of.key, elements[of], spec.interval, left_ms[of] if left_ms else 0)
+                for of in keys[start : start + count]
             )
             body = _where(table, PREFIX + name) + frames.nested(NFTA_SET_ELEM_LIST_ELEMENTS, packed)
             messages.append(request(kind, spec.family, body, flags))
@@ -113,13 +127,15 @@ def _where(table: str, name: str) -> bytes:
     return frames.string(NFTA_SET_ELEM_LIST_TABLE, table) + frames.string(NFTA_SET_ELEM_LIST_SET, name)
 
 
-def _element(key: bytes, data: bytes, interval: bool) -> bytes:
+def _element(key: bytes, data: bytes, interval: bool, left_ms: int = 0) -> bytes:
     first = len(key) // 2 if interval else len(key)
     packed = frames.nested(NFTA_SET_ELEM_KEY, frames.attribute(NFTA_DATA_VALUE, key[:first]))
     if interval:
         packed += frames.nested(NFTA_SET_ELEM_KEY_END, frames.attribute(NFTA_DATA_VALUE, key[first:]))
     if data:
         packed += frames.nested(NFTA_SET_ELEM_DATA, frames.attribute(NFTA_DATA_VALUE, data))
+    if left_ms:
+        packed += frames.attribute(NFTA_SET_ELEM_EXPIRATION, left_ms.to_bytes(8, "big"))
     return frames.nested(NFTA_LIST_ELEM, packed)
 
 

@@ -115,6 +115,10 @@ class RulesetTables:
         """Delete elements that rules have added to dynamic nftables sets at run time."""
         self._firewall.unlearn(learned)
 
+    def relearn(self, old: Iterable[Element], new: Mapping[Element, elements.Usage]) -> bool:
+        """Replace elements of dynamic nftables sets. Return False if the kernel refuses."""
+        return self._firewall.relearn(old, new)
+
     def _is_needed(self) -> bool:
         return bool(self._wanted or self._inherited)
 

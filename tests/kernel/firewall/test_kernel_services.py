@@ -34,7 +34,7 @@ def packed(*ips):
     return tuple(ipaddress.ip_address(ip).packed for ip in ips)
 
 
-def program(ns, me, network, endpoints, published):
+def program(ns, me, network, endpoints, settings):
     """Write a host's desired state into its namespace. This moves the calling thread there."""
     with Path("/run/netns", ns).open("rb") as there:
         assert sockets.libc.setns(there.fileno(), sockets.CLONE_NEWNET) == 0
@@ -43,9 +43,7 @@ def program(ns, me, network, endpoints, published):
     balancer = Balancer(me, table, served, {NET: network}, endpoints)
     balancer.set_hosts(hosts)
     table.listeners.append(balancer.refresh)
-    service = Service(
-        NET, "web", 2, packed(*SERVICE), me, ports=("80:8000/tcp", "80:8000/udp"), published=published
-    )
+    service = Service(NET, "web", 2, packed(*SERVICE), me, **settings)
     table.service_changed(NET, b"s" * 16, service)
     local = {id_: each for id_, each in endpoints.items() if each.host == me}
     attachments = {id_: Attachment("", 1, "", "eth0", names.veth(id_), names.peer(id_)) for id_ in local}
@@ -68,7 +66,7 @@ def program(ns, me, network, endpoints, published):
 
 
 @pytest.mark.guest
-@pytest.mark.parametrize("kind", ["overlay", "internal", "bridge"])
+@pytest.mark.parametrize("kind", ["overlay", "internal", "bridge", "pooled"])
 def test_callers_reach_a_backend_with_their_own_address(kind):
     check_calls(kind)
 
@@ -77,6 +75,7 @@ def test_callers_reach_a_backend_with_their_own_address(kind):
 def test_a_published_service_answers_on_every_host_with_a_newer_nft(monkeypatch, release):
     nfts.use(monkeypatch, release)
     check_calls("overlay")
+    check_calls("pooled")
 
 
 def check_calls(kind):
@@ -84,6 +83,12 @@ def check_calls(kind):
     driver = "bridge" if kind == "bridge" else "overlay"
     network = Network("blue", driver, SUBNETS, vni=7, mtu=1450, internal=kind == "internal")
     published = ("8080:80/tcp", "8080:80/udp") if kind == "overlay" else ()
+    ports = ("80:8000/tcp", "80:8000/udp")
+    if kind == "pooled":
+        ports = tuple(f"70-80:7990-8000/{each}" for each in PROTOCOLS)
+        subnets = ("192.0.2.0/24", "[2001:db8::/64]")
+        published = tuple(f"{subnet}:8075-8080:75-80/{each}" for subnet in subnets for each in PROTOCOLS)
+    settings = {"ports": ports, "published": published, "affinity": kind == "pooled"}
     endpoints, spaces = EndpointIndex(), {id_: wires.host_namespace(lab, n) for id_, n in HOSTS.items()}
     for name, host, ips in (
         ("web", first, BACKEND),
@@ -96,7 +101,7 @@ def check_calls(kind):
         wires.make_lan(lab, 2)
         for host in {each.host for each in endpoints.values()}:
             with ThreadPoolExecutor(1) as thread:
-                thread.submit(program, spaces[host], host, network, endpoints, published).result()
+                thread.submit(program, spaces[host], host, network, endpoints, settings).result()
         web, caller = (wires.make_container(lab, each.name) for each in endpoints.values())
         for (id_, each), ns, ips in zip(endpoints.items(), (web, caller), (BACKEND, CALLER), strict=True):
             device = names.peer(id_)

@@ -300,5 +300,8 @@ async def test_of_two_services_that_published_one_port_in_a_partition_the_older_
     world.heal()
     for host in world.hosts:
         await host.part(DataPlane).recheck()
-        assert host.served.ports == {(6, 8080): "older"}
+        publishing = host.part(DataPlane).balancer.publishing
+        assert [each.name for id_, each in host.served.services.items() if publishing.forwarded(id_)] == [
+            "older"
+        ]
         assert "service newer cannot publish" in host.alarms["service-port-taken 8080/tcp"]

@@ -10,7 +10,7 @@ from meshd.model import Endpoint, Network, Service
 from meshd.plan import names
 from meshd.plan.changes.stale_flows import ConntrackEntry
 from meshd.plan.served import Served
-from meshd.services import elements
+from meshd.services import elements, pools
 from meshd.services.balancer import Balancer
 from meshd.services.flows import StaleFlows
 from meshd.services.table import Backend, ServiceTable, selects, service_id
@@ -125,7 +125,8 @@ def test_any_order_of_changes_selects_the_right_backends_and_leaves_nothing_behi
         else:
             service = made[network, number] = replace(
                 WEB, network=network, name=f"e{number}", ips=(bytes((10, network[0], 0, number)),),
-                selector=rng.choice(labels), published=rng.choice(((), ("53:53/udp",))),
+                selector=rng.choice(labels), affinity=rng.random() < 0.1,
+                published=rng.choice(((), ("53:53/udp",), ("192.0.2.1:53:53/udp",), ("192.0.2.0/24:53:53/udp",))),
             )  # fmt: skip
             site.serve(service, remove=rng.random() < 0.3)
         if rng.random() < 0.5:
@@ -144,15 +145,17 @@ def ready(count):
 
 
 def test_with_affinity_only_the_clients_of_a_lost_backend_move():
-    _, before = elements.slots(ready(10), 4, affinity=True)
-    _, after = elements.slots(ready(9), 4, affinity=True)
-    assert {old for old, new in zip(before, after, strict=True) if old != new} == {endpoint(9).ips[0]}
+    members, before = pools.choices(WEB, ready(10), 4)
+    _, after = pools.choices(WEB, ready(9), 4)
+    assert {members[old] for old, new in zip(before, after, strict=True) if old != new} == {
+        endpoint(9).ips[0]
+    }
     assert len(set(before)) == 10
 
 
 @pytest.mark.parametrize("count", [1, 64, 65, 1024])
 def test_every_backend_gets_its_share_of_the_slots(count):
-    size, slots = elements.slots(ready(count), 4, affinity=False)
+    size, slots = elements.slots(ready(count), 4)
     shares = Counter(slots).values()
     assert (size, len(shares)) == (len(slots), count)
     assert max(shares) - min(shares) <= 1

@@ -1,0 +1,191 @@
+"""Published services with real packets: addresses, port ranges, spreading, and affinity while replicas change."""
+
+from contextlib import ExitStack, closing
+
+import pytest
+
+from meshctl.lab import wires
+from meshctl.lab.host import wait_for
+from tests.lab.labtools import released_package
+from tests.support.lab_services import PROTOCOLS, PUBLISHED, SPREAD_S, br_netfilter_modes, site_in
+from tests.support.sockets import Server, ask, connect, exchange
+
+pytestmark = pytest.mark.long
+
+REFUSED = "ConnectionRefusedError"
+TRIES = 60  # connections among which each of three backends gets one, but for a chance of 1e-10
+SPARE = ("192.0.2.50", "2001:db8::50")  # addresses of the LAN that a test gives to a host
+CLIENTS = [f"192.0.2.{number}" for number in range(110, 170)]
+
+
+@pytest.fixture
+def site(lab3, new_network, attach):
+    with site_in(lab3, attach) as made:
+        yield made
+
+
+@pytest.fixture
+def stack():
+    with ExitStack() as made:
+        yield made
+
+
+def add_addresses(stack, ns, device, ips):
+    specs = [f"{ip}/{128 if ':' in ip else 32} dev {device}" for ip in ips]
+    wires.batch(ns, [f"addr add {spec}{' nodad preferred_lft 0' * (':' in spec)}" for spec in specs])
+    stack.callback(wires.batch, ns, [f"addr del {spec}" for spec in specs])
+
+
+def addresses(host):
+    return [wires.address(host.number, family) for family in (4, 6)]
+
+
+def on(ips, ports):
+    return [f"[{ip}]:{ports}" if ":" in ip else f"{ip}:{ports}" for ip in ips]
+
+
+def who(ns, ip, port, protocol="tcp", **options):
+    answer = ask(ns, ip, port, protocol, **options)
+    return answer if isinstance(answer, str) else answer[0]
+
+
+def wait_until_open(ns, ip, port, name):
+    wait_for(f"port {port} of {ip} to open", SPREAD_S, lambda: who(ns, ip, port) == name)
+
+
+@pytest.mark.ci
+def test_services_and_a_listener_share_a_port_on_different_addresses(lab3, site, overlay, stack):
+    one, two, three = lab3.hosts
+    web, wiki = site.backend(two, overlay), site.backend(three, overlay, label="app=wiki")
+    stack.enter_context(closing(Server(three.ns, "listener", 8080)))
+    site.create(overlay, published=[*on(addresses(one), "8080:80"), *on(addresses(one), "8080:80/udp")])
+    floating = [*on(("192.0.2.48/29", "2001:db8::50/124"), "8080:80"), "127.0.0.1:8081:80"]
+    made = one.meshctl(
+        "service", "create", overlay, "wiki", "--select", "app=wiki", "--port", "80:8000",
+        *(f"--publish={each}" for each in floating),
+    )  # fmt: skip
+    stack.callback(one.meshctl, "service", "rm", "wiki")
+    assert (made.returncode, made.stderr.count("no host has an address")) == (0, 2), made.stderr
+    add_addresses(stack, one.ns, "eth0", SPARE)
+    wait_until_open(lab3.lan, SPARE[0], 8080, wiki.name)
+    wait_until_open(two.ns, "127.0.0.1", 8081, wiki.name)
+    for _ in br_netfilter_modes(lab3):
+        for own, spare, client in zip(addresses(one), SPARE, (4, 6), strict=True):
+            seen = wires.address(wires.GATEWAY_NUMBER, client)
+            assert [ask(lab3.lan, own, 8080, each) for each in PROTOCOLS] == [(web.name, seen)] * 2
+            assert who(lab3.lan, spare, 8080) == who(one.ns, spare, 8080) == wiki.name
+            assert who(web.ns, own, 8080) == web.name
+        assert [who(lab3.lan, ip, 8080) for ip in addresses(two)] == [REFUSED] * 2
+        assert [who(lab3.lan, ip, 8080) for ip in addresses(three)] == ["listener"] * 2
+        assert who(lab3.lan, addresses(two)[0], 8081) == REFUSED
+    assert [line for host in lab3.hosts for line in host.status()["health"] if "8080" in line] == []
+    traced = two.meshctl("trace", web.name, addresses(one)[0], "--port", "8080")
+    assert traced.returncode == 0, traced.stdout
+    traced = two.meshctl("trace", web.name, addresses(two)[0], "--port", "8080")
+    assert f"{addresses(one)[0]}:8080:80/tcp by service web" in traced.stdout
+
+
+def test_a_range_leads_each_port_to_its_own_backend_port(lab3, site, overlay, attach, stack):
+    one, two, three = lab3.hosts
+    caller, backend = attach(one, overlay), attach(two, overlay, "--label", "app=web")
+    for port in (9000, 9500, 9999):
+        stack.enter_context(closing(Server(backend.ns, str(port), port)))
+    ports, published = (
+        [f"{each}/{p}" for p in PROTOCOLS] for each in ("1000-1999:9000-9999", "21000-21999:1000-1999")
+    )
+    service = site.create(overlay, ports=ports, published=published)
+    ways = [(caller.ns, ip, 1000) for ip in service["ips"]]
+    ways += [(lab3.lan, ip, 21000) for host in (two, three) for ip in addresses(host)]
+    for ns, ip, first in ways:
+        wait_until_open(ns, ip, first, "9000")
+        for protocol in PROTOCOLS:
+            assert [who(ns, ip, first + n, protocol) for n in (0, 500, 999)] == ["9000", "9500", "9999"]
+        assert [who(ns, ip, first + n) for n in (-1, 1000)] == [REFUSED] * 2
+
+    other = attach(three, overlay, "--label", "v=2")
+    stack.enter_context(closing(Server(other.ns, "other", 9500)))
+    flows = [stack.enter_context(connect(ns, ip, first + 500, "udp")) for ns, ip, first in ways]
+    assert {exchange(each)[0] for each in flows} == {"9500"}
+    site.update(service, selector=["v=2"])
+    wait_for("the flows to move", SPREAD_S, lambda: {exchange(each)[0] for each in flows} == {"other"})
+    site.update(service, selector=["v=3"])
+    assert {who(ns, ip, first + 500) for ns, ip, first in ways} == {REFUSED}
+
+
+@pytest.mark.parametrize("published", ["8080:80", "192.0.2.0/24:8080:80"])
+def test_a_host_prefers_its_own_backend_unless_the_service_spreads(lab3, site, overlay, published):
+    names = [site.backend(host, overlay).name for host in lab3.hosts]
+    service, ip = site.create(overlay, published=[published]), addresses(lab3.hosts[0])[0]
+    assert {who(lab3.lan, ip, 8080) for _ in range(TRIES)} == {names[0]}
+    site.update(service, spread=True)
+    assert {who(lab3.lan, ip, 8080) for _ in range(TRIES)} == {*names}
+
+
+@pytest.mark.ci
+def test_callers_keep_their_backend_on_every_host_until_it_is_out(lab3, site, overlay, attach, stack):
+    one, two, three = lab3.hosts
+    add_addresses(stack, lab3.lan, "lo", CLIENTS)
+    old, inside = site.backend(one, overlay), attach(two, overlay)
+    service = site.create(overlay, published=PUBLISHED, affinity=True)
+    early, late = CLIENTS[:30], CLIENTS[30:]
+
+    def backends(host, clients, protocol="tcp"):
+        return [who(lab3.lan, addresses(host)[0], 8080, protocol, source=(ip, 0)) for ip in clients]
+
+    def insider():
+        return {who(inside.ns, ip, 80, protocol) for ip in service["ips"] for protocol in PROTOCOLS}
+
+    def pins(host):
+        return wires.ip("netns", "exec", host.ns, "nft", "list", "map", "inet", "meshd_services", "m_pins4")
+
+    assert {*backends(one, early), *insider()} == {old.name}
+    new = site.backend(two, overlay)
+    site.spread(service)
+    assert {*backends(one, early), *backends(one, early, "udp"), *insider()} == {old.name}
+    assert {*backends(one, late)} == {old.name, new.name}
+    wait_for("the pins to reach the other hosts", SPREAD_S, lambda: "expires" in pins(three))
+    assert backends(three, CLIENTS) == backends(one, CLIENTS)
+
+    one.stop()
+    one.start()
+    site.spread(service)
+    assert {*backends(one, early)} == {old.name}
+    one.json("endpoint", "drain", old.name)
+    site.spread(service)
+    assert {*backends(one, CLIENTS), *insider()} == {new.name}
+    one.json("endpoint", "undrain", old.name)
+    site.spread(service)
+    assert {*backends(one, CLIENTS), *insider()} == {new.name}
+    wait_for("the hosts to agree", SPREAD_S, lambda: {*backends(three, CLIENTS)} == {new.name})
+
+
+def test_a_host_that_is_rolled_back_leaves_a_port_with_an_address_closed(lab3, site, overlay):
+    one, two, three = lab3.hosts
+    backend, own = site.backend(two, overlay), addresses(two)[0]
+    published = [f"{addresses(one)[0]}:8080:80", f"{own}:8080:80", "8081:80"]
+    service = site.create(overlay, published=published, spread=True)
+    wait_until_open(lab3.lan, own, 8080, backend.name)
+    with released_package(lab3, "a8b0113") as released:
+        two.stop()
+        try:
+            two.start(released)
+            two.wait_in_sync()
+            wait_until_open(lab3.lan, own, 8080, REFUSED)
+            assert {
+                who(ns, ip, 8080) for ns, ip in ((two.ns, "127.0.0.1"), (lab3.lan, addresses(two)[1]))
+            } == {REFUSED}
+            assert who(lab3.lan, own, 8081) == who(lab3.lan, addresses(one)[0], 8080) == backend.name
+            assert two.meshctl("service", "update", "web", "--affinity").returncode == 1
+            widen = ("service", "update", "web", "--publish", "192.0.2.0/24:8080:80")
+            wait_for(
+                "the hosts to agree",
+                SPREAD_S,
+                lambda: len({each.status()["digest"] for each in lab3.hosts}) == 1,
+            )
+            refused = three.meshctl(*widen)
+            assert (refused.returncode, two.name in refused.stderr) == (1, True)
+        finally:
+            two.stop()
+            two.start()
+    wait_until_open(lab3.lan, own, 8080, backend.name)
+    assert two.get("services", service["id"])["published"] == service["published"]
