@@ -18,6 +18,7 @@ from meshd.diagnose.trace import Ends, TraceRequest
 from meshd.errors import NotFound
 from meshd.model import text_first, text_id
 from meshd.runtime.cluster import Cluster
+from meshd.services import hostports
 
 WATCH_S = 15  # less than evidence.WATCHED_S, after which a host discards its packet trace
 PAUSE_S = 0.02  # between two readings of the host's drop counters
@@ -49,6 +50,7 @@ async def ends(cluster: Cluster, source: str, target: str) -> Ends | None:
     if client.version != address.version or await trace.knows(cluster, str(client)):
         return None
     hosts = [host for host in cluster.members if str(address) in published.addresses(cluster, host)]
+    hosts = hosts or await hostports.hosts_with(cluster, str(address))
     if len(hosts) != 1:
         return None
     there = End(str(address), str(address), host=text_id(hosts[0]), host_name=cluster.host_name(hosts[0]))

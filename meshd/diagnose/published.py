@@ -21,6 +21,7 @@ from meshd.plan.desired import BRIDGED_DRIVERS
 from meshd.plan.publish import Publication, readable
 from meshd.policy import scenes
 from meshd.runtime.cluster import Cluster
+from meshd.services import hostports
 from meshd.services.table import ServiceTable, service_id
 
 LISTED_MAX = 10  # limit on the published ports that a verdict lists
@@ -55,6 +56,9 @@ async def diagnose(cluster: Cluster, request: TraceRequest) -> Verdict:
     ):
         return verdict
     member = member_at(cluster, address, source)
+    if member is None and len(hosts := await hostports.hosts_with(cluster, address)) == 1:
+        # At a host's further address, the probes' source after masquerading is unknown, so none is watched.
+        member = hosts[0], source.ip if hosts[0].hex() == source.host else ""
     if member is None:
         return verdict
     host, client = member
@@ -73,7 +77,7 @@ async def diagnose(cluster: Cluster, request: TraceRequest) -> Verdict:
     facts: Facts | Silence = Facts()
     if publisher is not None and publisher.service is not None and not publisher.endpoints:
         faults.append(no_backend(cluster, publisher.service, port))
-    elif reply is not None:  # without root on the source's host, there are no probes to watch
+    elif reply is not None and client:  # without root on the source's host, there are no probes to watch
         containers = publisher.endpoints[: evidence.TRANSLATED_MAX] if publisher is not None else []
         ips = [trace.end_of(cluster, id_, len(ip_address(client).packed)).ip for id_ in containers]
         to = tuple((ip, publisher.port) for ip in ips if publisher and ip and (":" in ip) == (":" in client))
@@ -90,7 +94,7 @@ async def diagnose(cluster: Cluster, request: TraceRequest) -> Verdict:
         if (
             publisher is not None
             and not faults
-            and (reply is None or (seen.stages and "taken" not in seen.stages))
+            and (reply is None or not client or (seen.stages and "taken" not in seen.stages))
         ):
             faults += await container_faults(cluster, publisher, address, detail, request, source)
 
@@ -98,6 +102,10 @@ async def diagnose(cluster: Cluster, request: TraceRequest) -> Verdict:
     steps.insert(2, published)  # after the steps "from" and "to"
     if not faults and failed is None:
         return Verdict(True, verdict.verdict, verdict.remedy, steps)
+    if not faults and not client and publisher is not None:
+        return Verdict(
+            False, verdict.verdict, verdict.remedy, [*verdict.steps[:2], published, *verdict.steps[2:]]
+        )
     if not faults:
         result = "is refused" if reply is not None and reply.answer == "refused" else "gets no answer"
         symptom = f"{source.name}'s connection to {address} port {port} {result}"
@@ -274,6 +282,8 @@ def unexplained(
     seen = _arrivals(facts) if isinstance(facts, Facts) else Seen()
     if isinstance(facts, Silence):
         last, remedy = f"{host} could not be asked ({facts.why})", facts.remedy
+    elif not client:
+        last = f"the probes were not watched on {host}"
     elif not seen.stages:
         last = f"{host} saw no probe arrive from {client}"
         remedy = f"check the firewalls and NAT between the hosts, and the tc filters on {host}"

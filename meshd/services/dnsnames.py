@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 
 from meshd.model import NetworkId
-from meshd.services import spec
+from meshd.plan import portranges
 from meshd.services.table import Backend, ServiceId, ServiceTable, service_id
 
 
@@ -28,8 +28,12 @@ class DnsNames:
         return self._table.backends(service_id(network, name))
 
     def ports(self, network: NetworkId, name: str) -> Sequence[tuple[int, int, str]]:
-        """Return each port of an existing service, with the backends' port and the protocol."""
-        return spec.port_maps(self._table[service_id(network, name)].ports)
+        """Return each port of an existing service, with the backends' port and the protocol.
+
+        A range counts as its first port, because a record for each of its ports would not fit into a reply.
+        """
+        ranges = portranges.readable(self._table[service_id(network, name)].ports)
+        return [(each.port, each.target, each.protocol) for each in ranges]
 
     def is_foreign(self, network: NetworkId, name: str, project: str) -> bool:
         """Return whether an existing service belongs to other Compose projects than ``project``."""

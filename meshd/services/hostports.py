@@ -2,6 +2,7 @@
 
 from collections import Counter
 from collections.abc import Collection, Iterable, Sequence
+from ipaddress import ip_network
 
 import msgspec
 
@@ -15,6 +16,7 @@ from meshd.plan.portranges import PROTOCOLS, PortRange
 from meshd.plan.publish import PortIndex, Publication
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.query import Query
+from meshd.state import capabilities
 
 NAMED_MAX = 5  # limit on the conflicts named in one error
 
@@ -100,6 +102,20 @@ async def taken_here(cluster: Cluster, question: Question) -> list[Taken]:
         elif not users.has_address(each):
             found.append(Taken((each.port, each.protocol), "", absent=str(each)))
     return found
+
+
+async def hosts_with(cluster: Cluster, address: str) -> list[HostId]:
+    """Ask which live hosts have an address. Return none unless a service publishes a port on that address."""
+    where = ip_network(address)
+    published = (
+        each for one in cluster.served.services.values() for each in portranges.readable(one.published)
+    )
+    if where.is_loopback or not any(each.where and each.where.overlaps(where) for each in published):
+        return []
+    question = Question([], [], (str(PortRange(1, 1, "tcp", where=where)),))
+    answers, _ = await queries.ask_live(cluster, cluster.members, QUERY, question)
+    too_old = {each.id for each in capabilities.lacking("port-options", cluster.members.values(), ())}
+    return [host for host, absent in answers.items() if not absent and host not in too_old]
 
 
 async def check(

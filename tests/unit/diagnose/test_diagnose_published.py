@@ -2,7 +2,7 @@
 
 import pytest
 
-from meshd.diagnose import services
+from meshd.diagnose import clients, services
 from meshd.diagnose.evidence import END, LOOK
 from meshd.diagnose.facts import Facts, Reply, Rule, Seen, Survey
 from meshd.diagnose.trace import TraceRequest
@@ -11,7 +11,7 @@ from meshd.errors import Unavailable
 from meshd.hosts import queries
 from meshd.model import text_ip
 from meshd.networks.networks import create_network
-from meshd.services import manage
+from meshd.services import hostports, manage
 from meshd.services.spec import ServiceRequest
 from meshd.state.networks.request import NetworkRequest
 from tests.support.cluster import BOOT
@@ -120,6 +120,27 @@ async def test_a_services_published_port_leads_to_its_backends(monkeypatch, name
         patch.setattr(queries, "ask", REAL_ASK)
         await manage.create(site.one, ServiceRequest("blue", name, ("80:8000",), published=("7000:80",)))
     assert (await traced(site, 7000, REFUSED, Seen(FORWARDED), "refused")).verdict.startswith(verdict)
+
+
+async def test_a_range_on_a_hosts_further_address_is_traced_from_containers_and_from_outside(monkeypatch):
+    site = Site(monkeypatch)
+    await create_network(site.one, NetworkRequest("blue", subnets=("10.1.0.0/20",)))
+    for number, (host, endpoint) in enumerate(((site.one, "web"), (site.two, "db")), 7):
+        await attach(host, AttachRequest("blue", Netns(number, BOOT, "/p"), name=endpoint))
+    site.two.kernel.addresses = {bytes((198, 51, 100, 7))}
+
+    async def ask(cluster, host, query, question):
+        return await (REAL_ASK if query is hostports.QUERY else site.ask)(cluster, host, query, question)
+
+    monkeypatch.setattr(queries, "ask", ask)
+    published = ("198.51.100.0/24:7000-7009:80-89",)
+    await manage.create(site.one, ServiceRequest("blue", "db", ("80-89:8000-8009",), published=published))
+    site.answers["host2", LOOK] = Facts(answer="refused")
+    found = await services.diagnose(site.one, TraceRequest("web", "198.51.100.7", 7003, REFUSED))
+    assert found.verdict.startswith("host2 forwards port 7003 to port 8003 of service db, but")
+    assert (await clients.ends(site.one, "203.0.113.9", "198.51.100.7")).target.host_name == "host2"
+    assert await clients.ends(site.one, "203.0.113.9", "198.51.100.8") is None
+    assert "no endpoint or service publishes TCP port 7003" in (await traced(site, 7003, REFUSED)).verdict
 
 
 @pytest.mark.parametrize(("chain", "program"), [("DOCKER", "Docker"), ("c", "another program")])
