@@ -8,8 +8,10 @@ A chain must not be bound to a device, as chains of the netdev family are. Linux
 while the device is missing, so a ruleset that the operator has saved would not load at the next boot.
 """
 
+import re
 from collections.abc import Callable, Hashable, Mapping
 from contextlib import AbstractContextManager
+from typing import NamedTuple
 
 from meshd.errors import KernelError
 from meshd.model import Attachment, Endpoint, EndpointId
@@ -19,7 +21,16 @@ from meshd.plan.elements import Element, Elements, SetSpec, Value
 Changes = dict[Element, bytes | None]
 """The new data of each changed nftables set element, or None if the element is no longer wanted."""
 
+_TYPEOF_CLASSID = re.compile(r"(typeof .* : )classid")  # typeof takes expressions, not the names of types
+
 OnAttach = Callable[[EndpointId, Endpoint, Attachment], AbstractContextManager[object]]
+
+
+class Expiring(NamedTuple):
+    """An element of a dynamic nftables map that has a timeout."""
+
+    data: bytes
+    left_s: float
 
 
 class Ruleset:
@@ -149,7 +160,8 @@ class Ruleset:
 
     def text(self, table: str) -> str:
         """Return the nft script that creates the tables under the name ``table``, with empty sets."""
-        return "".join(
+        text = "".join(
             f"table {family} {table} {{\n{''.join(elements.declarations(family, self.sets))}{chains}\n}}\n"
             for family, chains in self.chains.items()
         )
+        return _TYPEOF_CLASSID.sub(r"\1meta priority", text)

@@ -35,7 +35,7 @@ from meshd.plan.elements import Element, Elements, Usage
 from meshd.plan.firewall import render
 from meshd.plan.host import openings
 from meshd.plan.objects import Finding, NeighKey
-from meshd.plan.rulesets import Changes, Ruleset
+from meshd.plan.rulesets import Changes, Expiring, Ruleset
 from meshd.plan.tunnel import Tunnel
 from meshd.plan.view import View
 from meshd.runtime import reports, wakeups
@@ -165,7 +165,11 @@ class Reconciler:
         """Delete elements that packets have added to a ruleset's dynamic nftables sets."""
         await self.in_kernel_thread(self._rulesets.tables(ruleset).unlearn, learned)
 
-    async def relearn(self, ruleset: Ruleset, old: Iterable[Element], new: dict[Element, Usage]) -> bool:
+    async def expiring(self, ruleset: Ruleset, name: str) -> dict[Element, Expiring]:
+        """Return the elements of a ruleset's dynamic nftables map ``name``. Raises KernelError."""
+        return await self.in_kernel_thread(self._rulesets.tables(ruleset).expiring, name)
+
+    async def relearn(self, ruleset: Ruleset, old: Iterable[Element], new: dict[Element, Expiring]) -> bool:
         """Replace elements of a ruleset's dynamic nftables sets. Return False if the kernel refuses."""
         return await self.in_kernel_thread(self._rulesets.tables(ruleset).relearn, old, new)
 

@@ -15,8 +15,8 @@ import trio
 
 from meshd.errors import KernelError
 from meshd.hosts import queries
-from meshd.plan.elements import Element, Usage, key_fields
-from meshd.plan.rulesets import Ruleset
+from meshd.plan.elements import Element, key_fields
+from meshd.plan.rulesets import Expiring, Ruleset
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.query import Query
 from meshd.services import poolrules, pools
@@ -163,28 +163,28 @@ class PinExchange:
     async def _read(self) -> Pins:
         found: Pins = {}
         for name in ("pins4", "pins6"):
-            learned = await self._cluster.reconciler.learned(self._rules, name)
+            learned = await self._cluster.reconciler.expiring(self._rules, name)
             for number, pin in enumerate(self._parse(learned), 1):
                 found[_key(pin)] = pin
                 if number % PINS_AT_ONCE == 0:
                     await trio.lowlevel.checkpoint()
         return found
 
-    def _parse(self, learned: Mapping[Element, Usage]) -> Iterator[Pin]:
-        for element, usage in learned.items():
-            fields = (*key_fields(element, self._rules.sets), usage.data)
+    def _parse(self, learned: Mapping[Element, Expiring]) -> Iterator[Pin]:
+        for element, found in learned.items():
+            fields = (*key_fields(element, self._rules.sets), found.data)
             caller, service, backend = (int.from_bytes(each, sys.byteorder) for each in fields)
-            left_s = max(1, min(int(usage.expires_s), poolrules.PINNED_S))
+            left_s = max(1, min(int(found.left_s), poolrules.PINNED_S))
             yield Pin(4 if element.set == "pins4" else 6, caller, service, backend, left_s)
 
-    def _elements(self, pins: Iterable[Pin]) -> dict[Element, Usage]:
+    def _elements(self, pins: Iterable[Pin]) -> dict[Element, Expiring]:
         found = {}
         for pin in pins:
             name, hashes = (
                 f"pins{pin.version}",
                 (n.to_bytes(4, sys.byteorder) for n in (pin.caller, pin.service)),
             )
-            found[self._rules.key(name, *hashes)] = Usage(0, pin.left_s, self._rules.value(name, pin.backend))
+            found[self._rules.key(name, *hashes)] = Expiring(self._rules.value(name, pin.backend), pin.left_s)
         return found
 
 

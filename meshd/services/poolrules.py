@@ -66,9 +66,10 @@ def _sets(version: int) -> dict[str, SetSpec]:
         "bound": SetSpec("inet", port),  # the published ports that are open only on some addresses
         "choices": SetSpec("inet", (ip, number), (number,)),  # (service, slot) -> backend's number
         "members": SetSpec("inet", (ip, number)),  # (service, number) of each active backend
-        # The hashes of a caller's and a service's address -> backend's number.
+        # The hashes of a caller's and a service's address -> backend's number. nft has no type for a hash,
+        # so any raw field of 32 bits stands in.
         "pins": SetSpec(
-            "inet", ("@nh,0,32",) * 2, (number,), learned=True, size=PINS_MAX, timeout_s=PINNED_S
+            "inet", ("@nh,96,32",) * 2, (number,), learned=True, size=PINS_MAX, timeout_s=PINNED_S
         ),
     }
     return {f"{name}{version}": spec for name, spec in sets.items()}

@@ -38,6 +38,7 @@ from meshd.plan.elements import (
     key_fields,
 )
 from meshd.plan.firewall import script
+from meshd.plan.rulesets import Expiring
 
 log = structlog.get_logger("meshd.firewall")
 
@@ -176,7 +177,12 @@ class Firewall:
         if self.socket.commit(delete):
             self.socket.commit([*add, *delete], whole=True)
 
-    def relearn(self, old: Iterable[Element], new: Mapping[Element, Usage]) -> bool:
+    def expiring(self, name: str) -> dict[Element, Expiring]:
+        """Return the elements of a dynamic nftables map, with their data and remaining lifetime."""
+        chunks = self._dump(self.table, name)
+        return dict(each for chunk in chunks for each in nftelements.parse_expiring(name, chunk))
+
+    def relearn(self, old: Iterable[Element], new: Mapping[Element, Expiring]) -> bool:
         """Replace elements of dynamic sets in one transaction. Return False if a packet changed one first."""
         deletes = nftelements.delete(self.table, dict.fromkeys(old, b""), self._sets)
         return not self.socket.commit(

@@ -10,6 +10,7 @@ from collections.abc import Iterator, Mapping
 
 from meshd.kernel.netlink import frames
 from meshd.plan.elements import PREFIX, SETS, Element, SetSpec, Usage
+from meshd.plan.rulesets import Expiring
 
 NFT_ELEMENTS_A_MESSAGE = 500
 _LIST_BYTES = 65_000  # the most bytes of set elements per message, because an attribute's length has 16 bits
@@ -55,10 +56,12 @@ def put(table: str, elements: Mapping[Element, bytes], sets: Mapping[str, SetSpe
     return _messages(NFT_MSG_NEWSETELEM, frames.CREATE, table, elements, sets)
 
 
-def put_expiring(table: str, elements: Mapping[Element, Usage], sets: Mapping[str, SetSpec]) -> list[bytes]:
+def put_expiring(
+    table: str, elements: Mapping[Element, Expiring], sets: Mapping[str, SetSpec]
+) -> list[bytes]:
     """Pack the messages that add elements with a remaining lifetime to sets or maps that have a timeout."""
-    left_ms = {of: round(usage.expires_s * 1000) for of, usage in elements.items()}
-    data = {of: usage.data for of, usage in elements.items()}
+    left_ms = {of: round(each.left_s * 1000) for of, each in elements.items()}
+    data = {of: each.data for of, each in elements.items()}
     return _messages(NFT_MSG_NEWSETELEM, frames.CREATE, table, data, sets, left_ms)
 
 
@@ -88,8 +91,17 @@ def parse_usage(name: str, chunk: bytes) -> Iterator[tuple[Element, Usage]]:
     for element, fields in _parse(name, chunk):
         counter = _value(fields.get(NFTA_SET_ELEM_EXPR, b""), NFTA_EXPR_DATA)
         packets = int.from_bytes(_value(counter, NFTA_COUNTER_PACKETS), "big")
-        left_s = int.from_bytes(fields.get(NFTA_SET_ELEM_EXPIRATION, b""), "big") / 1000
-        yield element, Usage(packets, left_s, _value(fields.get(NFTA_SET_ELEM_DATA, b"")))
+        yield element, Usage(packets, _left_s(fields))
+
+
+def parse_expiring(name: str, chunk: bytes) -> Iterator[tuple[Element, Expiring]]:
+    """Yield each element in one buffer of a map's dump, with its data and remaining lifetime."""
+    for element, fields in _parse(name, chunk):
+        yield element, Expiring(_value(fields.get(NFTA_SET_ELEM_DATA, b"")), _left_s(fields))
+
+
+def _left_s(fields: Mapping[int, bytes]) -> float:
+    return int.from_bytes(fields.get(NFTA_SET_ELEM_EXPIRATION, b""), "big") / 1000
 
 
 def _parse(name: str, chunk: bytes) -> Iterator[tuple[Element, dict[int, bytes]]]:

@@ -9,7 +9,7 @@ from meshd.plan.changes.findings import WHY_ABSENT, WHY_STALE
 from meshd.plan.changes.kinds import NFT, Named
 from meshd.plan.elements import Element, Elements
 from meshd.plan.objects import Finding
-from meshd.plan.rulesets import Changes, Ruleset
+from meshd.plan.rulesets import Changes, Expiring, Ruleset
 
 
 class RulesetTables:
@@ -115,7 +115,11 @@ class RulesetTables:
         """Delete elements that rules have added to dynamic nftables sets at run time."""
         self._firewall.unlearn(learned)
 
-    def relearn(self, old: Iterable[Element], new: Mapping[Element, elements.Usage]) -> bool:
+    def expiring(self, name: str) -> dict[Element, Expiring]:
+        """Return the elements of the dynamic nftables map ``name``. Raises KernelError."""
+        return self._firewall.expiring(name)
+
+    def relearn(self, old: Iterable[Element], new: Mapping[Element, Expiring]) -> bool:
         """Replace elements of dynamic nftables sets. Return False if the kernel refuses."""
         return self._firewall.relearn(old, new)
 
