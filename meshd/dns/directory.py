@@ -1,6 +1,6 @@
 """Answers queries from the cluster's current state, and identifies the sender of a query."""
 
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Set
 
 import trio
 
@@ -10,8 +10,7 @@ from meshd.dns.records import StaticNames
 from meshd.dns.resolvconf import HostResolvers
 from meshd.dns.watch import Watch
 from meshd.dns.zone import Client, ServiceNames, Zone, contains
-from meshd.model import Address, Attachment, Endpoint, EndpointId, NetworkId, text_ip
-from meshd.monitor.prober import Prober
+from meshd.model import Address, Attachment, Endpoint, EndpointId, HostId, NetworkId, text_ip
 from meshd.plan.firewall import isolates_ports
 from meshd.plan.names import NAME_SERVERS
 from meshd.runtime.cluster import Cluster
@@ -46,6 +45,7 @@ class Directory:
         self._answers: dict[tuple[Client, str, int], Answer] = {}
         self._cached_bytes = 0
         self._services: ServiceNames | None = None
+        self._broken: Set[tuple[HostId, bool]] = frozenset()
         self.replies: dict[tuple[str, bytes], Reply] = {}
         """Cached UDP replies, by source address and query (minus its id), so a repeat needs no parsing."""
         self.askers: set[str] = set()  # the addresses of the clients that have sent a query
@@ -62,6 +62,11 @@ class Directory:
     def use_services(self, services: ServiceNames) -> None:
         """Also answer queries for these services' names. Call ``forget`` whenever a service changes."""
         self._services = services
+
+    def set_broken(self, paths: Set[tuple[HostId, bool]]) -> None:
+        """Set the broken data paths, as (host, whether encrypted), so that answers prefer other replicas."""
+        self._broken = paths
+        self.forget()
 
     def forget(self) -> None:
         """Drop the cached DNS answers and the cached information about clients."""
@@ -133,7 +138,7 @@ class Directory:
         if self._zone is None:
             cluster = self._cluster
             failed = {member.id for member in cluster.members.values() if member.state == State.FAILED}
-            static, reach = cluster.part(StaticNames), Reach(failed, cluster.part(Prober).broken())
+            static, reach = cluster.part(StaticNames), Reach(failed, self._broken)
             self._zone = Zone(self._names, cluster.endpoints, cluster.networks, static, reach, self._services)
         return self._zone
 

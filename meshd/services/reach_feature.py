@@ -14,7 +14,12 @@ from meshd.services.table import ServiceTable
 def _hooks(cluster: Cluster) -> Hooks:
     table, prober = cluster.part(ServiceTable), cluster.part(Prober)
     liveness, links = Liveness(cluster, table), LinkWatch(cluster)
-    prober.listeners += [lambda: table.set_broken(prober.broken()), cluster.part(Resolver).forget]
+
+    def paths_changed() -> None:
+        table.set_broken(prober.broken())
+        cluster.part(Resolver).directory.set_broken(prober.broken())
+
+    prober.listeners.append(paths_changed)
     return Hooks(
         parts=[liveness, links],
         on_event={PortsChanged: links.changed},
