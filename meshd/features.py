@@ -9,6 +9,7 @@ from meshd.endpoints.feature import FEATURE as ENDPOINTS
 from meshd.feature import Feature
 from meshd.feeds.feature import FEATURE as FEEDS
 from meshd.hosts.feature import FEATURE as HOSTS
+from meshd.hosts.narrowpaths import FEATURE as NARROW_PATHS
 from meshd.monitor.feature import FEATURE as MONITOR
 from meshd.networks.feature import FEATURE as NETWORKS
 from meshd.policy.enforce import FEATURE as POLICY_ENFORCEMENT
@@ -29,6 +30,7 @@ FEATURES = (
     ENDPOINTS,
     MONITOR,
     HOSTS,
+    NARROW_PATHS,
     BRIDGES,
     SERVICES,
     BACKENDS,

@@ -149,10 +149,11 @@ def _routes(link: netlink.Netlink, devices: Mapping[int, LinkInfo], found: Dump)
     shims = {index: seen.name for index, seen in devices.items() if seen.name.startswith(own)}
     bridges = {index: seen.name for index, seen in devices.items() if seen.kind == "bridge"}
     encrypted = any(recovered.is_tunnelled(each) for each in found.ours.links.values())
+    local = _FAMILIES if encrypted else _FAMILIES[:1] if bridges else ()  # published services use IPv4's
     for table, named, family in (
         *((0, shims, family) for family in _FAMILIES if shims),
         *((names.NAME_TABLE, bridges, family) for family in _FAMILIES if bridges),
-        *((tunnel.LOCAL_TABLE, shims | bridges, family) for family in _FAMILIES if encrypted),
+        *((tunnel.LOCAL_TABLE, shims | bridges, family) for family in local),
     ):
         for route in hostroutes.read(link, family, table or hostroutes.RT_TABLE_MAIN):
             name = named.get(route.devices[0]) if route.prefix and len(route.devices) == 1 else None
@@ -160,7 +161,8 @@ def _routes(link: netlink.Netlink, devices: Mapping[int, LinkInfo], found: Dump)
                 continue
             if route.protocol == ROUTE_PROTOCOL:
                 prefix = 0 if route.prefix == 8 * len(route.ip) else route.prefix
-                found.ours.routes[Route(name, route.ip, route.source, prefix, table)] = None
+                ours = Route(name, route.ip, route.source, prefix, table, locked=route.locked)
+                found.ours.routes[ours] = None
             elif route.protocol != hostroutes.RTPROT_KERNEL:  # skip the kernel's own route to the subnet
                 _foreign(found, "route", f"{text_ip(route.ip)}/{route.prefix} dev {name}")
 

@@ -34,6 +34,7 @@ from meshd.kernel.netlink.own_events import OwnEvents
 from meshd.kernel.netlink.watch import Watch
 from meshd.kernel.rows import addresses, bridgerules, returnroutes
 from meshd.kernel.rows.prefetch import Prefetch
+from meshd.kernel.rows.tunnelroutes import TunnelRoutes
 from meshd.kernel.wireguard.tunnel import Wireguard
 from meshd.plan import names
 from meshd.plan.changes.ops import Op
@@ -70,6 +71,7 @@ class Namespace:
         self.openings = Openings(self._echoes, self._firewall.socket.generation, self._table)
         self.transit = Transit(self._netlink, self._firewall)  # IP forwarding
         self.barrier = Barrier(self._netlink)  # the tc filters behind network policy
+        self.tunnel_routes = TunnelRoutes(self._netlink, vxlan_port)  # the MTUs of tunnels on narrow paths
         self.names = NameServerAccess(self.openings, self._netlink)
         self.packets = PacketWatch(self._firewall, self._echoes, self._table)
         self._wireguard: Wireguard | None = None

@@ -196,7 +196,7 @@ def _services(part: Part, view: View, network: Network) -> None:
     """Add the FDB and neighbour entries from which the bridge answers ARP for services (plan/served.py)."""
     for id_, service in view.services.items():
         if service.network == part.id:
-            add_service(part, id_, service)
+            add_service(part, network, id_, service)
     if network.driver == "overlay":
         add_service_macs(part, view)
         return

@@ -25,6 +25,8 @@ IFNAME_BYTES = 16
 FIELD_BYTES = 4
 """The fields of a concatenation are aligned to this size, because nf_tables has 32-bit registers."""
 
+MSS = "tcp option maxseg size"  # nft's name for the maximum segment size in a TCP SYN
+
 PROTOCOLS = {"tcp": 6, "udp": 17, "sctp": 132}
 PROTOCOL_NAMES = {number: name for name, number in PROTOCOLS.items()}
 
@@ -80,6 +82,7 @@ FIELDS: dict[str, Field] = {
     "nf_proto": Field(1, lambda value: {2: "ipv4", 10: "ipv6"}.get(value[0], str(value[0]))),
     "inet_proto": Field(1, lambda value: PROTOCOL_NAMES.get(value[0], str(value[0]))),
     "inet_service": Field(2, lambda value: str(int.from_bytes(value, "big"))),
+    MSS: Field(2, lambda value: str(int.from_bytes(value, "big"))),
     "@th,96,24": Field(3, lambda value: f"0x{value.hex()}"),  # the VNI of a VXLAN packet
     "@th,64,128": Field(16, lambda value: f"0x{value.hex()}"),  # the target of neighbour discovery
     "@ll,48,64": Field(8, lambda value: f"0x{value.hex()}"),  # a frame's source MAC and EtherType
@@ -247,7 +250,7 @@ def _ranges(kinds: tuple[str, ...], packed: bytes) -> str:
     return " . ".join("-".join(map(FIELDS[kind].text, dict.fromkeys(ends))) for kind, *ends in fields)
 
 
-_UNNAMED = ("fib saddr oifname", "ct zone")
+_UNNAMED = ("fib saddr oifname", "ct zone", MSS)
 """nft has no name for these types, nor for raw packet fields, so their sets are declared with ``typeof``."""
 
 _LIKE = {"ifname": "iifname", "mark": "meta mark", "ether_addr": "ether saddr"}

@@ -37,6 +37,9 @@ if the service has no backends, so that the kernel refuses them.
 one of meshd's, and otherwise left to other programs. Encrypted networks accept packets only from the tunnel.
 Their devices have IPv6 sockets, which VXLAN packets over IPv4 cannot reach.
 
+``too_big``: tells the daemon of ICMP errors that lower one of the host's path MTUs, which the tunnel shares
+(hosts/narrowpaths.py). The NFLOG group's number is the VXLAN port, so each cluster on a host has its own.
+
 ``prerouting``, ``output``: these run just before other programs' DNAT. If a container is on both a meshd
 network and podman's bridge, podman has a rule for the same port, and at equal priority the table that was
 created last would win.
@@ -186,6 +189,12 @@ _INET = """\
 		type filter hook input priority filter; policy accept;
 		iifname "BRIDGES*" goto m_containers
 		udp dport VXLAN_PORT goto m_vxlan
+		icmp type destination-unreachable icmp code frag-needed goto m_too_big
+		icmpv6 type packet-too-big goto m_too_big
+	}
+
+	chain m_too_big {
+		limit rate 100/second log group VXLAN_PORT queue-threshold 1
 	}
 
 	chain m_containers {

@@ -122,6 +122,7 @@ class Route(msgspec.Struct, frozen=True, order=True, gc=False):
     # Routes to remote ipvlan endpoints use the cluster's VXLAN UDP port number as their metric, to keep two
     # clusters' routes apart.
     metric: int = 0
+    locked: bool = False  # the kernel learns no path MTU from packets that take this route
 
 
 class FdbKey(msgspec.Struct, frozen=True, order=True, gc=False):

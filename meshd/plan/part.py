@@ -7,13 +7,14 @@ endpoint that this host cannot reach has no entries and is reported instead.
 This module must not depend on device settings or on the kernel's actual state.
 """
 
-from collections.abc import Mapping
+import ipaddress
+from collections.abc import Iterator, Mapping
 
 import msgspec
 
-from meshd.model import Endpoint, EndpointId, HostId, NetworkId, Service, text_ip
+from meshd.model import Endpoint, EndpointId, HostId, Network, NetworkId, Service, text_ip
 from meshd.plan import names, tunnel
-from meshd.plan.objects import BROADCAST, FdbKey, FdbTarget, Finding, Kernel, NeighKey
+from meshd.plan.objects import BROADCAST, FdbKey, FdbTarget, Finding, Kernel, NeighKey, Route
 from meshd.plan.served import SERVICES_MAC, entry_mac
 from meshd.plan.view import View
 from meshd.state.networks.encrypted import is_encrypted
@@ -58,7 +59,7 @@ class Part(msgspec.Struct):
     broadcast: bool = False  # broadcast and multicast frames are copied to each remote host with an endpoint
     vteps: dict[HostId, bytes] = {}  # the VTEP of each remote host that gets copies of broadcast frames
     served: bool = False  # the network has services
-    services: dict[bytes, list[NeighKey]] = {}  # service id -> the service's desired neighbour entries
+    services: dict[bytes, Kernel] = {}  # service id -> the service's desired neighbour entries and route
     device: str = ""
     bridge: str = ""
 
@@ -171,18 +172,41 @@ def _target(part: Part, view: View, host: HostId) -> FdbTarget | str | None:
     return FdbTarget(dst=facts.vtep)
 
 
-def add_service(part: Part, id_: bytes, service: Service) -> Kernel:
-    """Add and return the neighbour entries of a service's addresses, except any that an endpoint uses."""
+def add_service(part: Part, network: Network, id_: bytes, service: Service) -> Kernel:
+    """Add and return the neighbour entries and the route of a service, except for an endpoint's address."""
     keys = [NeighKey(part.bridge, ip) for ip in service.ips if ip not in part.claims]
-    part.services[id_] = [key for key in keys if key not in part.kernel.neigh]
-    rows = Kernel(neigh=dict.fromkeys(part.services[id_], SERVICES_MAC))
-    part.kernel.neigh.update(rows.neigh)
-    return rows
+    own = Kernel(neigh={key: SERVICES_MAC for key in keys if key not in part.kernel.neigh})
+    if service.published and network.driver == "overlay" and not (network.host_access or network.internal):
+        own.routes = {route: None for key in own.neigh for route in _reply_route(network, key)}
+    part.services[id_] = own
+    part.kernel.neigh.update(own.neigh)
+    part.kernel.routes.update(own.routes)
+    return own
+
+
+def _reply_route(network: Network, service: NeighKey) -> Iterator[Route]:
+    """Yield the IPv4 route by which a published service's replies enter the tunnel (services/rules.py).
+
+    If a reply is too large for the tunnel, the VXLAN device lowers the path MTU to the reply's destination,
+    unless the route's MTU is locked. That destination may be the tunnel's other end, and then each lost reply
+    would shrink the tunnel further. IPv6 keeps such path MTUs apart by route, and with --host-access the
+    replies lose their route in a veth.
+    """
+    address = ipaddress.ip_address(service.ip)
+    for subnet in network.subnets:
+        if address.version == 4 and subnet.gateway and address in ipaddress.ip_network(subnet.cidr):
+            gateway = ipaddress.ip_address(subnet.gateway).packed
+            yield Route(service.dev, service.ip, gateway, table=tunnel.LOCAL_TABLE, locked=True)
 
 
 def remove_service(part: Part, id_: bytes) -> Kernel:
-    """Remove a service's neighbour entries and return them."""
-    return Kernel(neigh={key: part.kernel.neigh.pop(key) for key in part.services.pop(id_, ())})
+    """Remove a service's neighbour entries and route, and return them."""
+    own = part.services.pop(id_, Kernel())
+    for key in own.neigh:
+        del part.kernel.neigh[key]
+    for route in own.routes:
+        del part.kernel.routes[route]
+    return own
 
 
 def add_service_macs(part: Part, view: View) -> None:

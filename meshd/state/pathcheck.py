@@ -61,8 +61,8 @@ def mismatches(
             fitting = f"--mtu {room}" + (" and without IPv6" if v6 and room < MTU_MIN_V6 else "")
             text = (
                 f"the path from {here} to {there} carries {carried} bytes, but network {name} needs "
-                f"{needed} (mtu {mtu} and {needed - mtu} for {takers}): larger packets are lost; raise the "
-                f"path's MTU, or recreate the network with {fitting}"
+                f"{needed} (mtu {mtu} and {needed - mtu} for {takers}): TCP is clamped to fit, but large "
+                f"UDP datagrams may be lost; raise the path's MTU, or recreate the network with {fitting}"
             )
             found.append(Mismatch("narrow", (here, there), carried, needed, text))
     return found

@@ -52,6 +52,10 @@ class PacketLog:
         """Stop listening."""
         self._socket.close()
 
+    def fileno(self) -> int:
+        """Return the socket's descriptor, which is readable when packets have arrived."""
+        return self._socket.fileno()
+
     def take(self) -> list[bytes]:
         """Return the buffers that have arrived since the last call, for ``parse``. Does not block."""
         chunks = []

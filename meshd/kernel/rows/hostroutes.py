@@ -19,6 +19,7 @@ ROUTE_METRIC = 7947
 
 RTM_NEWROUTE, RTM_DELROUTE, RTM_GETROUTE = 24, 25, 26
 RTA_DST, RTA_OIF, RTA_GATEWAY, RTA_PRIORITY, RTA_PREFSRC, RTA_MULTIPATH, RTA_TABLE = 1, 4, 5, 6, 7, 9, 15
+RTA_METRICS, RTAX_LOCK, RTAX_MTU = 8, 1, 2
 RT_TABLE_MAIN, RTN_UNICAST, RT_SCOPE_UNIVERSE, RT_SCOPE_LINK = 254, 1, 0, 253
 RTPROT_KERNEL, RTPROT_STATIC, RTPROT_RA = 2, 4, 9
 
@@ -52,7 +53,12 @@ def _message(kind: int, flags: int, route: Route, index: Mapping[str, int]) -> b
     if route.table:
         body += frames.u32(RTA_TABLE, route.table)
     body += frames.attribute(RTA_GATEWAY if route.via else RTA_PREFSRC, route.via or route.source)
-    return frames.request(kind, flags, body)
+    return frames.request(kind, flags, body + (locked_mtu() if route.locked else b""))
+
+
+def locked_mtu(mtu: int = 0) -> bytes:
+    """Pack the attribute for ``mtu lock MTU``. With 0, the route has its device's MTU."""
+    return frames.attribute(RTA_METRICS, frames.u32(RTAX_LOCK, 1 << RTAX_MTU) + frames.u32(RTAX_MTU, mtu))
 
 
 def put(routes: Iterable[Route], index: Mapping[str, int]) -> list[bytes]:
@@ -88,6 +94,8 @@ class RouteInfo(NamedTuple):
     via: bytes  # the gateway, or b"" if there is none
     source: bytes  # the preferred source address, or b"" if there is none
     protocol: int
+    locked: bool = False  # the route's MTU is locked
+    mtu: int = 0  # 0 if the route sets none
 
 
 def read(
@@ -107,7 +115,10 @@ def parse(chunks: Iterable[bytes], only: int = RT_TABLE_MAIN) -> list[RouteInfo]
             ip = said.get(RTA_DST) or bytes(4 if family == socket.AF_INET else 16)
             via, source = said.get(RTA_GATEWAY, b""), said.get(RTA_PREFSRC, b"")
             metric = frames.number(said.get(RTA_PRIORITY))
-            found.append(RouteInfo(ip, prefix, tuple(_devices(said)), metric, via, source, protocol))
+            metrics, devices = frames.within(said, RTA_METRICS), tuple(_devices(said))
+            locked = bool(frames.number(metrics.get(RTAX_LOCK)) & 1 << RTAX_MTU)
+            mtu = frames.number(metrics.get(RTAX_MTU))
+            found.append(RouteInfo(ip, prefix, devices, metric, via, source, protocol, locked, mtu))
     return found
 
 

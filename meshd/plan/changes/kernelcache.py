@@ -403,7 +403,7 @@ class KernelCache:
             if id_ in part.services or id_ in view.services:
                 kernels.join(touched, remove_service(part, id_))
                 if id_ in view.services:
-                    kernels.join(rows, add_service(part, id_, view.services[id_]))
+                    kernels.join(rows, add_service(part, view.networks[network_id], id_, view.services[id_]))
                 continue
             here = endpoint is not None and endpoint.host == view.me
             if here or id_ in part.local:

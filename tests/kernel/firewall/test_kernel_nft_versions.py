@@ -12,6 +12,7 @@ from meshd.kernel.firewall.nft import UNKNOWN, Firewall
 from meshd.kernel.firewall.rulesets import RulesetTables
 from meshd.kernel.netlink.own_events import OwnEvents
 from meshd.monitor import frames
+from meshd.plan import clamp
 from meshd.plan.elements import FIELDS, SETS, Element, encode
 from meshd.plan.firewall import render
 from meshd.plan.rulesets import Ruleset
@@ -21,7 +22,15 @@ from tests.support import nfts
 
 TEXT = render(gossip_port=7947, vxlan_port=4789)
 POLICY = Ruleset("policy", chains.SETS, chains.CHAINS)
-RULESETS = (POLICY, rules.services(bytes(16)), rules.published(), Redirect(), frames.ruleset(), Guard(999))
+RULESETS = (
+    POLICY,
+    rules.services(bytes(16)),
+    rules.published(),
+    Redirect(),
+    frames.ruleset(),
+    Guard(999),
+    clamp.ruleset(),
+)
 RELEASES = (nfts.INSTALLED, *nfts.NEWER)
 
 

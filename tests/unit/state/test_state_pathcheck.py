@@ -41,7 +41,8 @@ def test_a_narrow_path_is_told_with_both_names_and_the_numbers():
     )
     assert found.text == (
         "the path from host1 to host3 carries 1499 bytes, but network blue needs 1500 (mtu 1450 and 50 for "
-        "VXLAN): larger packets are lost; raise the path's MTU, or recreate the network with --mtu 1449"
+        "VXLAN): TCP is clamped to fit, but large UDP datagrams may be lost; "
+        "raise the path's MTU, or recreate the network with --mtu 1449"
     )
 
 

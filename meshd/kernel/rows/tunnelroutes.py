@@ -1,0 +1,148 @@
+"""Routes that set the MTU of the tunnel to single peers, whatever path MTU the kernel has learned.
+
+Each route is a copy of the host's own route to a peer, with a locked MTU. Only VXLAN and WireGuard packets
+use it. The VXLAN device answers a larger packet with an ICMP error, as a router would. If that is not
+possible, the kernel fragments the outer IPv4 packet, because a locked MTU clears the don't-fragment bit.
+"""
+
+import errno
+import socket
+import struct
+from collections.abc import Iterable, Mapping
+
+from meshd.config import ROUTE_PROTOCOL
+from meshd.errors import KernelError
+from meshd.kernel import failures
+from meshd.kernel.netlink import frames, netlink
+from meshd.kernel.rows import hostroutes, rules
+from meshd.kernel.rows.hostroutes import (
+    RTA_DST,
+    RTA_GATEWAY,
+    RTA_METRICS,
+    RTA_OIF,
+    RTA_TABLE,
+    RTAX_MTU,
+    RTMSG,
+)
+
+FIRST_TABLE = 79_500_000  # a cluster's routing table is this number plus its VXLAN port
+
+RTA_SRC, RTA_VIA, RTA_ENCAP, RTA_IP_PROTO, RTA_DPORT = 2, 18, 22, 27, 29
+RTM_F_FIB_MATCH, RTNH_F_ONLINK = 0x2000, 4
+
+_PORTS = struct.Struct("=HH")  # struct fib_rule_port_range
+# The rules match every real source port. A route lookup without a source port therefore skips them, and finds
+# the host's own route.
+_ANY_PORT = _PORTS.pack(1, 65534)
+_FAMILIES = (socket.AF_INET, socket.AF_INET6)
+_IGNORED = (errno.EEXIST, errno.ENOENT, errno.ESRCH)
+
+Attributes = Mapping[int, bytes]
+# A routing rule: the address family, and the packed ranges of source and destination ports.
+Rule = tuple[int, bytes, bytes]
+
+
+class TunnelRoutes:
+    """One cluster's routing table for its tunnels. Addresses are packed. All methods raise KernelError."""
+
+    def __init__(self, link: netlink.Netlink, vxlan_port: int) -> None:
+        self._link = link
+        self._port = vxlan_port
+        self._table = FIRST_TABLE + vxlan_port
+
+    def held(self) -> dict[bytes, int]:
+        """Return the MTU of each peer that has a route in the table."""
+        return {route.ip: route.mtu for route in self._read()}
+
+    def learned(self, source: bytes, peers: Iterable[bytes]) -> dict[bytes, int]:
+        """Return the path MTUs that the kernel has learned from ICMP errors. Other peers are omitted."""
+        limited = {peer: mtu for peer, route in self._look_up(source, peers).items() if (mtu := _mtu(route))}
+        entries = self._look_up(source, limited, RTM_F_FIB_MATCH)
+        return {peer: limited[peer] for peer, entry in entries.items() if _mtu(entry) != limited[peer]}
+
+    def ensure(self, source: bytes, mtus: Mapping[bytes, int], wireguard_port: int = 0) -> None:
+        """Give the tunnels to these peers these MTUs, and delete all other routes.
+
+        A smaller MTU on the host's own route is kept. A peer gets no route if the host has none to it.
+        """
+        held = {route.ip: route for route in self._read()}
+        entries = self._look_up(source, mtus, RTM_F_FIB_MATCH)
+        ways = {peer: way for peer, way in self._look_up(source, entries).items() if RTA_ENCAP not in way}
+        requests = [self._request(hostroutes.RTM_DELROUTE, 0, peer) for peer in held.keys() - ways.keys()]
+        for peer, way in ways.items():
+            mtu = min(mtus[peer], _mtu(entries[peer]) or mtus[peer])
+            wanted = ((frames.number(way[RTA_OIF]),), way.get(RTA_GATEWAY, b""), source, mtu)
+            was = held.get(peer)
+            if was is None or (was.devices, was.via, was.source, was.mtu) != wanted or RTA_VIA in way:
+                requests.append(self._put(peer, source, way, mtu))
+        wanted_rules: set[Rule] = set()
+        if ways:
+            wanted_rules.add((frames.family(source), _ANY_PORT, _PORTS.pack(self._port, self._port)))
+        if ways and wireguard_port:
+            wanted_rules.add((frames.family(source), _PORTS.pack(wireguard_port, wireguard_port), _ANY_PORT))
+        found = self._rules()
+        # A tunnel's cached IPv6 route survives a new route in another table, but not a change of the rules.
+        kept = set() if ways.keys() - held.keys() else found & wanted_rules
+        requests += [self._rule(rules.RTM_DELRULE, rule) for rule in found - kept]
+        requests += [self._rule(rules.RTM_NEWRULE, rule) for rule in wanted_rules - kept]
+        failures.check("route that sets a tunnel's MTU", self._link.transact(requests), _IGNORED)
+
+    def _read(self) -> list[hostroutes.RouteInfo]:
+        return [route for family in _FAMILIES for route in hostroutes.read(self._link, family, self._table)]
+
+    def _look_up(self, source: bytes, peers: Iterable[bytes], flags: int = 0) -> dict[bytes, Attributes]:
+        """Ask for the host's own route for VXLAN packets to each peer. Unreachable peers are omitted."""
+        bits, asked = 8 * len(source), [*peers]
+        flow = hostroutes.header(frames.family(source), bits, source_bits=bits, flags=flags)
+        flow += frames.attribute(RTA_SRC, source) + frames.attribute(
+            RTA_IP_PROTO, bytes([socket.IPPROTO_UDP])
+        )
+        flow += frames.attribute(RTA_DPORT, self._port.to_bytes(2, "big"))
+        answers = self._link.get(
+            [frames.request(hostroutes.RTM_GETROUTE, 0, flow + frames.attribute(RTA_DST, ip)) for ip in asked]
+        )
+        return {
+            peer: frames.attributes(answer, frames.HEADER_BYTES + RTMSG.size)
+            for peer, answer in zip(asked, answers, strict=True)
+            if not isinstance(answer, KernelError)
+            and RTMSG.unpack_from(answer, frames.HEADER_BYTES)[7] == hostroutes.RTN_UNICAST
+        }
+
+    def _put(self, peer: bytes, source: bytes, way: Attributes, mtu: int) -> bytes:
+        hop = b"".join(
+            frames.attribute(kind, way[kind]) for kind in (RTA_OIF, RTA_GATEWAY, RTA_VIA) if kind in way
+        )
+        more = hop + frames.attribute(hostroutes.RTA_PREFSRC, source) + hostroutes.locked_mtu(mtu)
+        on_link = RTNH_F_ONLINK if RTA_GATEWAY in way else 0
+        return self._request(hostroutes.RTM_NEWROUTE, frames.CREATE | frames.REPLACE, peer, more, on_link)
+
+    def _request(self, kind: int, flags: int, peer: bytes, more: bytes = b"", hop_flags: int = 0) -> bytes:
+        body = hostroutes.header(
+            frames.family(peer),
+            8 * len(peer),
+            protocol=ROUTE_PROTOCOL,
+            kind=hostroutes.RTN_UNICAST,
+            flags=hop_flags,
+        )
+        body += frames.attribute(RTA_DST, peer) + frames.u32(RTA_TABLE, self._table)
+        return frames.request(kind, flags, body + more)
+
+    def _rules(self) -> set[Rule]:
+        return {
+            (family, rule.get(rules.FRA_SPORT_RANGE, b""), rule.get(rules.FRA_DPORT_RANGE, b""))
+            for (family, *_), rule in rules.read(self._link)
+            if frames.number(rule.get(rules.FRA_TABLE)) == self._table
+        }
+
+    def _rule(self, kind: int, rule: Rule) -> bytes:
+        family, source_ports, ports = rule
+        # Without "iif lo", the kernel would extract the ports of every packet that it receives.
+        match = frames.string(rules.FRA_IIFNAME, "lo") + rules.AS_KERNEL
+        match += frames.attribute(rules.FRA_IP_PROTO, bytes([socket.IPPROTO_UDP]))
+        for attribute, value in ((rules.FRA_SPORT_RANGE, source_ports), (rules.FRA_DPORT_RANGE, ports)):
+            match += frames.attribute(attribute, value) if value else b""
+        return rules.request(kind, family, rules.PRIORITY, self._table, match)
+
+
+def _mtu(route: Attributes) -> int:
+    return frames.number(frames.within(route, RTA_METRICS).get(RTAX_MTU))
