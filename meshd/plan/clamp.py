@@ -11,6 +11,8 @@ from meshd.plan.rulesets import Ruleset
 
 HEADER_BYTES = {4: 40, 6: 60}  # the IP and TCP headers without options, by IP version
 
+# nft 1.0.6 lists the source and destination MAC in these rules as raw fields. The maps must have that type,
+# or a saved ruleset would not load.
 _CHAINS = f"""\
 	chain m_received {{
 		type filter hook prerouting priority filter; policy accept;
@@ -18,8 +20,8 @@ _CHAINS = f"""\
 	}}
 
 	chain m_from_peer {{
-		meta protocol ip {MSS} set ether saddr map @m_mss4
-		meta protocol ip6 {MSS} set ether saddr map @m_mss6
+		meta protocol ip {MSS} set @ll,48,48 map @m_mss4
+		meta protocol ip6 {MSS} set @ll,48,48 map @m_mss6
 	}}
 
 	chain m_sent {{
@@ -28,15 +30,15 @@ _CHAINS = f"""\
 	}}
 
 	chain m_to_peer {{
-		meta protocol ip {MSS} set ether daddr map @m_mss4
-		meta protocol ip6 {MSS} set ether daddr map @m_mss6
+		meta protocol ip {MSS} set @ll,0,48 map @m_mss4
+		meta protocol ip6 {MSS} set @ll,0,48 map @m_mss6
 	}}
 """
 
 
 def ruleset() -> Ruleset:
     """Create the ruleset. Its maps give the largest MSS for each MAC behind a narrow path."""
-    sets = {f"mss{version}": SetSpec("bridge", ("ether_addr",), (MSS,)) for version in HEADER_BYTES}
+    sets = {f"mss{version}": SetSpec("bridge", ("@ll,48,48",), (MSS,)) for version in HEADER_BYTES}
     return Ruleset("clamp", sets, {"bridge": _CHAINS}, from_records=False)
 
 

@@ -85,6 +85,7 @@ FIELDS: dict[str, Field] = {
     MSS: Field(2, lambda value: str(int.from_bytes(value, "big"))),
     "@th,96,24": Field(3, lambda value: f"0x{value.hex()}"),  # the VNI of a VXLAN packet
     "@th,64,128": Field(16, lambda value: f"0x{value.hex()}"),  # the target of neighbour discovery
+    "@ll,48,48": Field(6, lambda value: f"0x{value.hex()}"),  # a MAC
     "@ll,48,64": Field(8, lambda value: f"0x{value.hex()}"),  # a frame's source MAC and EtherType
     "@nh,96,32": Field(4, lambda value: f"0x{value.hex()}"),  # the IPv4 source address
     "@nh,64,128": Field(16, lambda value: f"0x{value.hex()}"),  # the IPv6 source address

@@ -24,6 +24,7 @@ from meshd.docker.dnsproxies import DnsProxies
 from meshd.docker.requesters import Requesters
 from meshd.errors import KernelError, StateError, Unavailable
 from meshd.hosts.checksums import Offload
+from meshd.hosts.narrowpaths import NarrowPaths
 from meshd.hosts.own_record import OwnRecord
 from meshd.hosts.ownaddress import OwnAddress
 from meshd.hosts.seeds import Seeds
@@ -55,6 +56,8 @@ LATE_TASKS = {
     "bridges": (PortKeeper, "run"),
     "address": (OwnAddress, "run"),
     "checksums": (Offload, "run"),
+    "narrow paths": (NarrowPaths, "run"),
+    "ICMP errors": (NarrowPaths, "listen"),
     "housekeeping": (daemon.housekeeping, "run"),
     "names": (Resolver, "run"),
     "watchdog": (daemon.Watchdog, "run"),
@@ -102,6 +105,7 @@ class Process:
         kernel.watch = lambda: steps.append("watch kernel") or contextlib.nullcontext(kernel.events)
         kernel.close = lambda: steps.append("close kernel")
         kernel.forwarding = lambda: FORWARDING
+        kernel.tunnel_routes = SimpleNamespace(ensure=lambda *_: None)
         kernel.names = SimpleNamespace(clear=lambda: steps.append("end redirect of names"))
         steps.watch("open kernel", daemon, "Namespace", lambda port: kernel)
         steps.skip("read ahead", kernel, "read_ahead")
