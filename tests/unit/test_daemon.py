@@ -106,6 +106,7 @@ class Process:
         kernel.close = lambda: steps.append("close kernel")
         kernel.forwarding = lambda: FORWARDING
         kernel.tunnel_routes = SimpleNamespace(ensure=lambda *_: None)
+        kernel.route_back = lambda *_: None
         kernel.names = SimpleNamespace(clear=lambda: steps.append("end redirect of names"))
         steps.watch("open kernel", daemon, "Namespace", lambda port: kernel)
         steps.skip("read ahead", kernel, "read_ahead")
