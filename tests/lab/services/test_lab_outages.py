@@ -138,6 +138,31 @@ def test_a_host_that_rolls_back_blocks_new_services_and_assigns_no_services_addr
     assert one.get("services", "web")["ips"] == [address]
 
 
+@pytest.mark.long
+def test_a_host_that_rolls_back_does_not_run_a_check_without_its_settings(lab3, site, overlay):
+    one, two, _ = lab3.hosts
+    backend, service = site.backend(two, overlay), site.create(overlay, check="tcp timeout=5s")
+
+    def reason():
+        return one.get("services", service["id"])["backends"][0]["reason"]
+
+    wait_for("the check passes", SPREAD_S, lambda: not reason())
+    with released_package(lab3, "a8b0113") as package:
+        two.stop()
+        two.start(package)
+        try:
+            wait_for("it is unchecked", NOTICED_S, lambda: "first health check" in reason())
+            assert "without checks" in one.meshctl("service", "update", "web", "--check", "https").stderr
+            address = service["ips"][0]
+            wait_for(
+                "it is the last resort", SPREAD_S, lambda: ask(backend.ns, address, 80)[0] == backend.name
+            )
+        finally:
+            two.stop()
+            two.start()
+    wait_for("the check passes again", NOTICED_S, lambda: not reason())
+
+
 def old_version(observer, host):
     """Return whether the observer has heard the host's latest start."""
     seen, own = ({each["name"]: each for each in at.get("members")}[host.name] for at in (observer, host))
