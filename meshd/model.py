@@ -41,6 +41,12 @@ Signature = Annotated[bytes, msgspec.Meta(max_length=64)]
 PublicKey = Annotated[bytes, msgspec.Meta(max_length=32)]
 # Who signed a record, and the signature (wire/proofs.py).
 Proof = Annotated[bytes, msgspec.Meta(max_length=128)]
+SEEN_MAX = 128
+# The versions that an operator's edit builds on, as (incarnation, counter, writer). See state/edits.py.
+Seen = Annotated[
+    tuple[tuple[U64, U64, Annotated[bytes, msgspec.Meta(max_length=ID_BYTES)]], ...],
+    msgspec.Meta(max_length=SEEN_MAX),
+]
 
 
 class Rng(Protocol):
@@ -131,6 +137,7 @@ class Kind(enum.IntEnum):
     LOCAL_RULE = 43  # a RULE of a `bridge` network
     LOCAL_ISOLATION = 44  # an ISOLATION of a `bridge` network
     FORMER_ADDRESS = 46  # the address that a container last had. id: hash of network, container and interface
+    REPLACED = 47  # an edit that has lost to a concurrent one. id: that of the edited record
 
 
 FIRST_LOCAL_KIND = Kind.LOCAL_NETWORK
@@ -266,6 +273,7 @@ class Network(Extensible, frozen=True, array_like=True):
     host_access: bool = False
     broadcast: bool = False  # broadcast and multicast frames reach all endpoints
     proof: Proof = b""
+    seen: Seen = ()
 
 
 class Endpoint(Extensible, frozen=True, array_like=True, gc=False):
@@ -332,6 +340,7 @@ class Removed(Extensible, frozen=True, array_like=True, gc=False):
     proof: Proof = b""
     # The network of the same name that this one was merged into, if any (networks/twins.py).
     into: Annotated[bytes, msgspec.Meta(max_length=16)] = b""
+    seen: Seen = ()  # set only by an operator's removal, whose version is unique to its host
 
 
 class Grant(Extensible, frozen=True, array_like=True, gc=False):
@@ -422,6 +431,7 @@ class DnsRecord(Extensible, frozen=True, array_like=True, gc=False):
     name: Short  # lower case, without the trailing dot
     ip: PackedIp
     proof: Proof = b""
+    seen: Seen = ()
 
 
 class Service(Extensible, frozen=True, array_like=True, gc=False):
@@ -454,6 +464,7 @@ class Service(Extensible, frozen=True, array_like=True, gc=False):
     # True if an operator created the service. Earlier meshd versions set neither this nor ``label``.
     manual: bool = False
     spread: bool = False  # published ports use all backends, instead of preferring the called host's own
+    seen: Seen = ()
 
 
 class Rule(Extensible, frozen=True, array_like=True, gc=False):
@@ -465,6 +476,7 @@ class Rule(Extensible, frozen=True, array_like=True, gc=False):
     # The destination ports that the rule allows; if empty, it allows all traffic.
     ports: Annotated[tuple[Short, ...], msgspec.Meta(max_length=64)] = ()
     proof: Proof = b""
+    seen: Seen = ()
 
 
 class Isolation(Extensible, frozen=True, array_like=True, gc=False):
@@ -482,6 +494,13 @@ class Isolation(Extensible, frozen=True, array_like=True, gc=False):
     # Denied packets are answered with an error. Earlier versions ignore this and drop them. It is not part of
     # the record's id, so that those versions can still replace and remove the isolation.
     reject: bool = False
+    seen: Seen = ()
+
+
+class Replaced(Extensible, frozen=True, array_like=True, gc=False):
+    """An edit that has lost to a concurrent one, kept to tell the operator. Never leaves this host."""
+
+    record: bytes  # the edit's record, encoded
 
 
 class ContainerRef(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -692,6 +711,7 @@ KINDS: dict[int, KindSpec] = {
     Kind.NOTICED: KindSpec(Noticed),
     Kind.UNCHECKED: KindSpec(Unchecked),
     Kind.FORMER_ADDRESS: KindSpec(FormerAddress),
+    Kind.REPLACED: KindSpec(Replaced),
     Kind.LOCAL_SERVICE: KindSpec(Service),
     Kind.LOCAL_RULE: KindSpec(Rule, Rule),
     Kind.LOCAL_ISOLATION: KindSpec(Isolation, Isolation),

@@ -9,9 +9,9 @@ import msgspec
 
 from meshd.dns.zone import DOMAIN
 from meshd.errors import BadRequest, NotFound
-from meshd.model import ID_BYTES, DnsRecord, Item, Kind, Version
+from meshd.model import ID_BYTES, DnsRecord, Item, Kind
 from meshd.runtime.cluster import Cluster
-from meshd.runtime.tables import Tables
+from meshd.state import edits
 from meshd.state.store import Change
 
 LABEL = re.compile(r"[a-z0-9_]([a-z0-9_-]{0,61}[a-z0-9_])?")
@@ -34,7 +34,7 @@ async def add(cluster: Cluster, request: RecordRequest) -> tuple[str, bool]:
     name, ip = read_name(request.name), read_address(request.address)
     item = cluster.store.get(Kind.RECORD, _id(name, ip))
     new = item is None or item.dead
-    if new:
+    if new or cluster.may_miss_edits:
         await cluster.commit([_next(cluster, item, DnsRecord(name=name, ip=ip), dead=False)])
     return name, new
 
@@ -81,9 +81,9 @@ def _id(name: str, ip: bytes) -> bytes:
     return hashlib.blake2b(ip + name.encode(), digest_size=ID_BYTES, person=b"meshd record").digest()
 
 
-def _next(tables: Tables, before: Item | None, record: DnsRecord, *, dead: bool) -> Item:
-    counter = 0 if before is None else before.version.counter + 1
-    return Item(Kind.RECORD, _id(record.name, record.ip), Version(0, counter, tables.me), record, dead)
+def _next(cluster: Cluster, before: Item | None, record: DnsRecord, *, dead: bool) -> Item:
+    version = edits.update(before, cluster.me, cluster.wall_ms())
+    return edits.building_on(before, Item(Kind.RECORD, _id(record.name, record.ip), version, record, dead))
 
 
 class StaticNames(dict[str, tuple[bytes, ...]]):

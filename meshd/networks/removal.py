@@ -25,14 +25,11 @@ from meshd.networks import networks
 from meshd.plan import names
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.tables import Tables
+from meshd.state import edits
+from meshd.state.edits import ROUND
 from meshd.state.networks.kubernetes import is_kubernetes
 from meshd.state.networks.request import BUILTIN_NAMES
 
-ROUND = 1 << 32
-"""Splits a network's ``Version.counter``: the low 32 bits count updates, and the high bits removals.
-
-A removal therefore wins over every update, even one that the removing host had not seen.
-"""
 HOSTS_NAMED = 5  # hosts listed in one error message
 
 
@@ -57,7 +54,7 @@ async def remove_network(cluster: Cluster, name_or_id: str, *, into: NetworkId =
                 f"detach them first; {shell.meshctl('endpoint', 'ls', '--network', name)} lists them",
                 users,
             )
-        tombstone = _tombstone(item)
+        tombstone = _tombstone(item) if into or networks.is_local(item) else _removal(cluster, item)
         if into:
             networks.by_id(cluster, into)  # raises if the twin was removed meanwhile
             # The body differs from that of a concurrent removal, so the version must differ too.
@@ -83,9 +80,17 @@ def _told(tables: Tables, using: Counter[HostId]) -> list[str]:
     return told + ([f"{len(most) - HOSTS_NAMED} more hosts"] if len(most) > HOSTS_NAMED else [])
 
 
+def _removal(tables: Tables, item: Item) -> Item:
+    """Build the tombstone for an operator's removal. It shows other hosts which edits this host knew."""
+    stored = (each for kind in edits.CONTENTS for each in tables.store.all(kind))
+    contents = [each for each in stored if getattr(each.body, "network", None) == item.id]
+    tombstone = msgspec.structs.replace(_tombstone(item), version=edits.network_removal(item, tables.me))
+    return edits.removing_with([item, *contents], tombstone)
+
+
 def _tombstone(item: Item) -> Item:
     """Build a live network's tombstone, which is the same on every host and outranks concurrent updates."""
-    version = Version(0, (item.version.counter // ROUND + 1) * ROUND, item.version.writer)
+    version = edits.network_removal(item, item.version.writer)
     return Item(item.kind, item.id, version, Removed(networks.facts(item).name), dead=True)
 
 

@@ -11,12 +11,12 @@ import msgspec
 from meshd import shell
 from meshd.errors import BadRequest, Conflict, Unavailable
 from meshd.messages import SubnetAsk
-from meshd.model import Grant, HostId, Item, Kind, Network, Subnet, Version
+from meshd.model import Grant, HostId, Item, Kind, Network, Subnet
 from meshd.networks import networks, peer_waits
 from meshd.networks.grant_requests import GrantRequests
-from meshd.networks.removal import ROUND
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.tables import Tables
+from meshd.state import edits
 from meshd.state.addresses.blocks import deal
 from meshd.state.addresses.grants import GrantId, grant_item
 from meshd.state.addresses.layout import Layout, Prefix
@@ -57,7 +57,7 @@ async def update_network(cluster: Cluster, name_or_id: str, wanted: NetworkUpdat
     adds_subnets = not _has(network, prefixes, wanted.gateways)
     if adds_subnets:
         await add(cluster, item, prefixes, wanted.gateways)
-    if labels != network.labels:
+    if labels != network.labels or (cluster.may_miss_edits and (wanted.labels or wanted.remove_labels)):
         async with cluster.locks.planning:
             labels = _labels(networks.facts(_stored(cluster, item)), wanted)
             await cluster.commit([changed(cluster, item, labels=labels)])
@@ -92,24 +92,12 @@ def _labels(network: Network, wanted: NetworkUpdate) -> dict[str, str]:
     return labels
 
 
-UPDATES_TIMED_MAX = ROUND - 2**20
-"""The highest Unix time that is used as the update count in a network record's version.
-
-The count must stay well below ROUND, because the higher bits of the version count removals.
-"""
-
-
 def changed(cluster: Cluster, item: Item, **fields: object) -> Item:
-    """Build the network's next record, with ``fields`` replaced.
-
-    The version comes from the wall clock. With a plain counter, a host restored from an old disk could reuse
-    a version for different labels. The digests would then be equal, and anti-entropy would never repair that.
-    """
+    """Build the network's next record, with ``fields`` replaced."""
     now = _stored(cluster, item)
-    removals, updates = divmod(now.version.counter, ROUND)
-    counted = max(updates + 1, min(cluster.wall_ms() // 1000, UPDATES_TIMED_MAX))
-    version = Version(now.version.incarnation, removals * ROUND + counted, cluster.me)
-    return Item(now.kind, now.id, version, msgspec.structs.replace(networks.facts(now), **fields))
+    version = edits.update(now, cluster.me, cluster.wall_ms())
+    body = msgspec.structs.replace(networks.facts(now), **fields)
+    return edits.building_on(now, Item(now.kind, now.id, version, body))
 
 
 def _stored(tables: Tables, item: Item) -> Item:

@@ -55,7 +55,8 @@ class Editor:
             requests.check_counts(facts.name, 0, len(ids) - len(replaced))
             if new:
                 await enforceable.check_isolation(self._cluster, item.id, facts)
-            warnings = await self._take(item, Step(add=new), Step(remove=replaced))
+            added = tuple(wanted) if self._cluster.may_miss_edits else new
+            warnings = await self._take(item, Step(add=added), Step(remove=replaced))
         return Edited(wanted, bool(new or replaced), warnings)
 
     async def allow(
@@ -73,6 +74,10 @@ class Editor:
             asked = requests.rule_of(item.id, source, destination, ports, exceptions)
             rule = spelling.existing(asked, policy.rules, policy.services)
             if records.id_of(rule) in policy.rules:
+                if self._cluster.may_miss_edits:
+                    await self._cluster.commit(
+                        self.records_of(Step(add=(rule,)), local=networks.is_local(item))
+                    )
                 return Edited([rule], False, spelling.kept_meaning(asked, rule))
             requests.check_enforceable(facts)
             newrules.check(self._cluster, facts, [rule])
@@ -103,9 +108,13 @@ class Editor:
                 yield from policy.isolations.items()
                 yield from policy.rules.items()
 
-    def records_of(self, step: Step, *, local: bool) -> list[Item]:
-        """Build the records for the rules and isolations that ``step`` adds, and tombstones for removals."""
-        me, now_ms = self._cluster.me, self._cluster.wall_ms()
+    def records_of(self, step: Step, *, local: bool, now_ms: int | None = None) -> list[Item]:
+        """Build the records for the rules and isolations that ``step`` adds, and tombstones for removals.
+
+        Pass the same ``now_ms`` for all steps of a command. Otherwise, if two hosts replace an isolation in
+        opposite directions, both removals could win and leave the endpoints open.
+        """
+        me, now_ms = self._cluster.me, now_ms or self._cluster.wall_ms()
         items = [
             records.written(each, self._stored(each, local=local), me, local=local, now_ms=now_ms)
             for each in step.add
@@ -117,12 +126,14 @@ class Editor:
             stored = (self._stored(each, local=local) for id_, each in others if id_ not in ending)
             staying = [item for item in stored if item is not None]
         stored = (self._stored(each, local=local) for each in ending.values())
-        return items + [records.ended(item, me, staying) for item in stored if item is not None]
+        return items + [
+            records.ended(item, me, staying, now_ms=now_ms) for item in stored if item is not None
+        ]
 
     async def _take(self, network: Item, *steps: Step) -> list[str]:
-        rollout = Rollout(self._cluster)
+        rollout, now_ms = Rollout(self._cluster), self._cluster.wall_ms()
         for step in steps:
-            await rollout.commit(self.records_of(step, local=networks.is_local(network)))
+            await rollout.commit(self.records_of(step, local=networks.is_local(network), now_ms=now_ms))
         return rollout.warnings()
 
     def _stored(self, entry: Entry, *, local: bool) -> Item | None:

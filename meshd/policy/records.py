@@ -1,6 +1,6 @@
 """Builds the records of rules and isolations, and derives each network's policy from them. No I/O.
 
-A record's id is a hash of its content, so hosts that write concurrently never overwrite each other.
+A record's id is a hash of its content, so hosts that write different rules never overwrite each other.
 
 Records arrive in any order, and a host that has only some of them must not allow more than the operator ever
 did. A missing rule is safe, because rules only allow. But if isolation B replaces A, the tombstone of A could
@@ -14,9 +14,10 @@ from typing import NamedTuple
 
 import msgspec
 
-from meshd.model import ID_BYTES, HostId, Isolation, Item, Kind, NetworkId, Rule, Version
+from meshd.model import ID_BYTES, HostId, Isolation, Item, Kind, NetworkId, Rule
 from meshd.policy.decide import Delta, Policy
 from meshd.policy.rules import Served
+from meshd.state import edits
 from meshd.state.store import Change
 
 KINDS = (Kind.RULE, Kind.ISOLATION, Kind.LOCAL_RULE, Kind.LOCAL_ISOLATION)
@@ -43,24 +44,22 @@ def kind_of(entry: Entry, *, local: bool) -> Kind:
 
 
 def written(entry: Entry, before: Item | None, writer: HostId, *, local: bool, now_ms: int = 0) -> Item:
-    """Build the record that adds a rule or an isolation. ``before`` is any earlier record or tombstone of it.
+    """Build the record that adds a rule or an isolation. ``before`` is its earlier record or tombstone."""
+    version = edits.update(before, writer, now_ms)
+    return edits.building_on(before, Item(kind_of(entry, local=local), id_of(entry), version, entry))
 
-    The version is the wall-clock time, so that the record outranks an old tombstone that this host has
-    missed. A tombstone's version is only 1 above the removed record's, so a later addition outranks it.
+
+def ended(item: Item, writer: HostId, staying: Iterable[Item] = (), *, now_ms: int = 0) -> Item:
+    """Return the tombstone of a record. ``staying`` are the isolations that remain on its network.
+
+    Without ``now_ms``, the tombstone outranks only this version of the record, and no later addition.
     """
-    counter = max(now_ms, 0 if before is None else before.version.counter + 1)
-    return Item(kind_of(entry, local=local), id_of(entry), Version(0, counter, writer), entry)
-
-
-def ended(item: Item, writer: HostId, staying: Iterable[Item] = ()) -> Item:
-    """Return the tombstone of a record. ``staying`` are the isolations that remain on its network."""
     body = item.body
     if isinstance(body, Isolation):
         after = tuple(sorted((each.id, each.version.counter) for each in staying))
-        body = msgspec.structs.replace(body, after=after, proof=b"")
-    elif isinstance(body, Rule):
-        body = msgspec.structs.replace(body, proof=b"")
-    return Item(item.kind, item.id, Version(0, item.version.counter + 1, writer), body, dead=True)
+        body = msgspec.structs.replace(body, after=after)
+    version = edits.update(item, writer, now_ms)
+    return edits.building_on(item, Item(item.kind, item.id, version, body, dead=True))
 
 
 class Update(NamedTuple):

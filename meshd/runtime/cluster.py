@@ -58,11 +58,12 @@ from meshd.runtime.hooks import Hooks, Registry
 from meshd.runtime.lag import Lag
 from meshd.runtime.locks import Locks
 from meshd.runtime.reconcile import Reconciler
+from meshd.runtime.reports import Outranked
 from meshd.runtime.streams import Streams
 from meshd.runtime.tables import Tables
 from meshd.state.networks.encrypted import is_encrypted
 from meshd.state.store import Change, Store
-from meshd.swim.members import Member
+from meshd.swim.members import Member, State
 from meshd.wire.codec import decode_item, encode_item
 
 log = structlog.get_logger()
@@ -288,6 +289,9 @@ class Cluster(Tables):
             self.gossip.pump()
             # Drop leftovers: records that the store rejected as not newer caused no event.
             self._durable.clear()
+            for item in items:
+                if (stored := self.store.lookup(item.key)) is not None and stored.version > item.version:
+                    self._report(Outranked(item))
 
         with trio.CancelScope(shield=True):
             await self.disk.commit([*items, *forget], put)
@@ -321,6 +325,15 @@ class Cluster(Tables):
     def alive(self) -> list[HostId]:
         """Return the hosts that are alive, this one included."""
         return sorted({self.me, *self.node.swim.alive_ids()})
+
+    @property
+    def may_miss_edits(self) -> bool:
+        """Whether a member is unreachable, and so may have edited a record without this host's knowledge.
+
+        A command that seems to change nothing must then write its record again, or an earlier edit would win.
+        """
+        silent = {id_ for id_, each in self.members.items() if each.state in (State.SUSPECT, State.FAILED)}
+        return not silent.issubset(self.gone())
 
     # --- events ---------------------------------------------------------------------------------------------
     def on_event(self, event: NodeEvent) -> None:

@@ -3,7 +3,7 @@
 from collections.abc import Sequence, Set
 from typing import NamedTuple
 
-from meshd.model import Network, NetworkId
+from meshd.model import Item, Network, NetworkId
 from meshd.plan.changes.kinds import Named
 from meshd.plan.changes.ops import Op
 from meshd.plan.objects import Chain
@@ -14,6 +14,12 @@ class SubnetsChanged(NamedTuple):
 
     id: NetworkId
     network: Network
+
+
+class Outranked(NamedTuple):
+    """A record that this host has committed was not stored, because a higher version arrived meanwhile."""
+
+    item: Item
 
 
 class KernelRepaired(NamedTuple):

@@ -84,6 +84,8 @@ async def update(cluster: Cluster, name: str, changes: ServiceUpdate) -> Outcome
         service = records.body_of(item)
         settings = spec.parse_settings(spec.settings_of(service)._replace(**given))
         if settings == spec.settings_of(service):
+            if cluster.may_miss_edits:
+                await cluster.commit([records.updated(item, settings, cluster.me, now_ms=cluster.wall_ms())])
             return Outcome(id_, False, [])
         warnings = await _write_update(cluster, item, settings, None)
     return Outcome(id_, True, warnings + await cluster.part(DataPlane).settled())
@@ -106,7 +108,7 @@ async def _write_update(cluster: Cluster, item: Item, settings: Settings, source
     warnings = await check_published(cluster, network, settings, portranges.readable(service.published))
     if _record(cluster, item.id) != item:
         raise Conflict(f"another host has just changed service {service.name}", "try again")
-    await cluster.commit([records.updated(item, settings, cluster.me, source)])
+    await cluster.commit([records.updated(item, settings, cluster.me, source, now_ms=cluster.wall_ms())])
     return warnings
 
 

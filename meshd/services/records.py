@@ -5,25 +5,21 @@ No host then owns the address, so not even an earlier version of meshd assigns i
 service is removed, a second grant returns the address. That grant is computed from the service's record
 alone, so any host may write it.
 
-In a record's version, ``incarnation`` identifies one creation of the service and ``counter`` counts its
-updates. If two hosts create the same service at once, the higher incarnation wins. A tombstone outranks every
-update. So a replaced or removed service never comes back, and its address can safely be returned.
+In a record's version, ``incarnation`` identifies one creation of the service and ``counter`` orders its
+updates (state/edits.py). If two hosts create the same service, the later creation wins. A tombstone outranks
+every update. So a replaced or removed service never comes back, and its address can safely be returned.
 """
 
 from typing import NamedTuple
 
 import msgspec
 
-from meshd.model import Grant, HostId, Item, Kind, Service, Version
+from meshd.model import Grant, HostId, Item, Kind, Service
 from meshd.services.spec import Settings
 from meshd.services.table import service_id
+from meshd.state import edits
 from meshd.state.addresses.grants import GrantBook, grant_item
 from meshd.state.addresses.singles import SERVICES
-
-# This many low bits of ``Version.incarnation`` are random, so that concurrent creations of a service differ.
-# The higher bits count how often a service with this name has been recreated.
-TIE_BITS = 32
-REMOVAL = 1 << 62  # the ``Version.counter`` of a tombstone
 
 
 class Source(NamedTuple):
@@ -60,24 +56,25 @@ def release(service: Service) -> Item:
 
 def created(service: Service, before: Item | None, random: int) -> Item:
     """Build a service's first record. ``before`` is the tombstone of any earlier service of that name."""
-    generation = 0 if before is None else (before.version.incarnation >> TIE_BITS) + 1
-    version = Version(generation << TIE_BITS | random % (1 << TIE_BITS), 0, service.creator)
+    version = edits.service_creation(before, service.creator, service.created_ms, random)
     kind = Kind.SERVICE if service.grant else Kind.LOCAL_SERVICE
-    return Item(kind, service_id(service.network, service.name), version, service)
+    return edits.building_on(before, Item(kind, service_id(service.network, service.name), version, service))
 
 
-def updated(item: Item, settings: Settings, me: HostId, source: Source | None = None) -> Item:
+def updated(
+    item: Item, settings: Settings, me: HostId, source: Source | None = None, *, now_ms: int = 0
+) -> Item:
     """Build the next version of a service's record. Its source stays the same unless one is given."""
     source = source or source_of(body_of(item))
-    body = msgspec.structs.replace(body_of(item), **settings._asdict(), **source._asdict(), proof=b"")
-    return Item(item.kind, item.id, Version(item.version.incarnation, item.version.counter + 1, me), body)
+    body = msgspec.structs.replace(body_of(item), **settings._asdict(), **source._asdict())
+    return edits.building_on(item, Item(item.kind, item.id, edits.update(item, me, now_ms), body))
 
 
 def removed(item: Item, me: HostId) -> Item:
     """Build a service's tombstone, which keeps only the fields that identify the service and its address."""
     empty = Settings((), (), (), "", affinity=False)
-    body = msgspec.structs.replace(body_of(item), **empty._asdict(), **Source()._asdict(), proof=b"")
-    return Item(item.kind, item.id, Version(item.version.incarnation, REMOVAL, me), body, dead=True)
+    body = msgspec.structs.replace(body_of(item), **empty._asdict(), **Source()._asdict())
+    return edits.building_on(item, Item(item.kind, item.id, edits.service_removal(item, me), body, dead=True))
 
 
 def ended(before: Item | None, after: Item | None) -> Service | None:

@@ -17,13 +17,16 @@ SHOWN = 5  # maximum number of hosts named in one line
 
 @click.command()
 @click.option("--verbose", "-v", is_flag=True, help="Show this host's full status.")
+@click.option("--dismiss", is_flag=True, help="Stop reporting changes that concurrent changes have replaced.")
 @click.pass_obj
-def status(invocation: Invocation, verbose: bool) -> None:
+def status(invocation: Invocation, verbose: bool, dismiss: bool) -> None:
     """Show the health of this host and the cluster.
 
     Prints one line if all is well. Otherwise, it lists each problem and how to fix it. The exit status is 0
     in both cases.
     """
+    if dismiss:
+        invocation.client.delete("replaced")
     found = invocation.client.get("status")
     invocation.emit(found, lambda: _details(found) if verbose else _answer(invocation.client, found))
 

@@ -55,6 +55,7 @@ class _Run:
         self._cluster, self._targets = cluster, targets
         # Each network's services after the changes that have been made so far.
         self._services: dict[NetworkId, Mapping[str, Settings]] = {}
+        self._began_ms = cluster.wall_ms()
         self.rollout = Rollout(cluster)
         self.warnings: list[str] = []
 
@@ -80,7 +81,9 @@ class _Run:
         await self.rollout.commit([
             item
             for target, step in zip(self._targets, steps, strict=True)
-            for item in editor.records_of(step, local=target.present.network.driver == "bridge")
+            for item in editor.records_of(
+                step, local=target.present.network.driver == "bridge", now_ms=self._began_ms
+            )
         ])  # fmt: skip
 
     async def _change_network(self, target: Target) -> None:

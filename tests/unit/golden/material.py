@@ -68,6 +68,7 @@ from meshd.model import (
     Rank,
     Released,
     Removed,
+    Replaced,
     RingKeyFacts,
     Roll,
     Rule,
@@ -96,6 +97,7 @@ ENDPOINT = Endpoint(
 GRANT = Grant(NET, 2048, 1024, B, A, b"\xf0" * 16)
 ROLL = Roll(END, SESSION, A, B + b"\xaa" * 24, b"\xab" * 12, b"\xa4" * 64)
 CONTAINER = ContainerRef("docker", "c0ffee" * 10, "web", True, True)
+SEEN = ((7, 9, A), (7, 8, B), (7, 2, b""))
 RULE = Rule(NET, "app=web", "db", ("5432/tcp", "53/udp"), b"\xa9" * 96)
 ISOLATION = Isolation(NET, "app=db", True, True, ((B, 2),), b"\xa9" * 96)
 
@@ -166,6 +168,12 @@ ITEMS: dict[str, Item] = {
     "service-spread": Item(
         Kind.SERVICE, b"\x7c" * 16, Version(7, 0, A), Service(NET, "rtp", 9, (V4,), A, ports=("90-99:90-99/udp",), published=("192.0.2.0/24:90-99:90-99/udp",), spread=True)
     ),
+    "service-seen": Item(Kind.SERVICE, b"\x8a" * 16, Version(7, 9, A), Service(NET, "till", 8, (V4,), A, seen=SEEN)),
+    "record-seen": Item(Kind.RECORD, b"\x8b" * 16, Version(7, 9, A), DnsRecord("nas.lan", V4, seen=SEEN)),
+    "rule-seen": Item(Kind.RULE, b"\x8c" * 16, Version(7, 9, A), Rule(NET, "*", "db", seen=SEEN)),
+    "isolation-seen": Item(Kind.ISOLATION, b"\x8d" * 16, Version(7, 9, A), Isolation(NET, "*", seen=SEEN)),
+    "network-seen": Item(Kind.NETWORK, b"\x8e" * 16, Version(7, 9, A), Network("red", "overlay", (), seen=SEEN)),
+    "network-removed-seen": Item(Kind.NETWORK, b"\x8f" * 16, Version(7, 9, A), Removed("red", seen=SEEN), dead=True),
     "service-manual": Item(Kind.SERVICE, b"\x3b" * 16, Version(7, 0, A), Service(NET, "till", 8, (V4,), A, ports=("80:80/tcp",), manual=True)),
     "endpoint-check-details": Item(
         Kind.ENDPOINT, b"\x6c" * 16, Version(1, 1, A), Endpoint(NET, A, "busy", 9, (V4,), MAC, "eth", check_details=("web slow failing",), link="down"), origin=A, seq=24
@@ -239,6 +247,7 @@ LOCAL_ITEMS: dict[str, Item] = {
     "local-rule-removed": Item(Kind.LOCAL_RULE, B, Version(0, 1, A), RULE, dead=True),
     "local-isolation": Item(Kind.LOCAL_ISOLATION, END, Version(0, 0, A), Isolation(NET, "*")),
     "local-isolation-removed": Item(Kind.LOCAL_ISOLATION, B, Version(0, 1, A), ISOLATION, dead=True),
+    "replaced": Item(Kind.REPLACED, B, Version(0, 0, A), Replaced(b"a record")),
     "noticed": Item(Kind.NOTICED, B, Version(0, 7, A), Noticed(7)),
     "unchecked": Item(Kind.UNCHECKED, A, Version(0, 1, A), Unchecked((B,))),
     "former-address": Item(

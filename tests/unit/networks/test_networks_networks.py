@@ -20,6 +20,7 @@ from meshd.networks.networks import create_network, ensure_default_bridge
 from meshd.networks.removal import finish_removals, keep_if_in_use, on_endpoint_gone, remove_network
 from meshd.networks.vxlans import explain
 from meshd.plan.names import NAME_HEX
+from meshd.state import edits
 from meshd.state.networks.pools import ula48
 from meshd.state.networks.request import NetworkRequest
 from meshd.swim.suspicion import Suspicion
@@ -133,7 +134,7 @@ async def test_removing_a_network_leaves_a_tombstone_everywhere():
     item = await create_network(one, NetworkRequest("blue"))
     await remove_network(two, "blue")
     for host in world.hosts:
-        assert unsigned(host.store.get(Kind.NETWORK, item.id)).body == Removed("blue")
+        assert edits.bare(host.store.get(Kind.NETWORK, item.id)).body == Removed("blue")
         with pytest.raises(NotFound):
             networks.resolve(host, "blue")
     assert (await create_network(one, NetworkRequest("blue"))).id != item.id

@@ -64,7 +64,7 @@ async def test_only_a_host_with_an_endpoint_keeps_a_network_and_all_versions_fol
     three.endpoints.pop(b"e" * 16)
     await on_endpoint_gone(three, NET)
     assert [(item.version, item.dead) for (item,) in two.disk.batches + three.disk.batches] == [
-        (Version(0, 1 << 32, one.me), True),
+        (Version(0, 1 << 32, two.me), True),
         (Version(0, (2 << 32) + 5, one.me), False),
         (Version(0, 3 << 32, one.me), True),
     ]

@@ -1,0 +1,196 @@
+"""Keeps the edits that have lost to concurrent ones, and reports them until the operator has dealt with them.
+
+The host that acknowledged an edit reports its loss. An earlier version of meshd cannot, so every host that
+had such a version's edit reports it instead.
+"""
+
+import itertools
+
+import msgspec
+import structlog
+import trio
+
+from meshd import shell
+from meshd.alarms import Alarm, AlarmKind
+from meshd.diagnose import describe
+from meshd.http.route import Call, Route
+from meshd.model import Item, Key, Kind, Removed, Replaced, Service, text_id
+from meshd.runtime.cluster import Cluster
+from meshd.runtime.hooks import Update
+from meshd.services import labelspec
+from meshd.state import edits
+from meshd.state.store import Change
+from meshd.wire.codec import decode_item, encode_item
+
+log = structlog.get_logger()
+
+REPLACED = AlarmKind("change-replaced", check="state")
+HINT = "repeat the command if you still want its change; to accept the result"
+LISTED_MAX = 10  # `status` counts further lost edits, and the log lists them all
+# One command may write several records in turn, and end with the same settings as the edit that it replaced.
+SETTLE_S = 1.0
+
+
+class Notices:
+    """The lost edits that this host reports. There is one per daemon."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self._cluster = cluster
+        self._lost: dict[bytes, Item] = {}  # the lost edits, by their record's id
+        self._reported: dict[bytes, None] = {}  # the ids of those that have been logged, oldest first
+        self._subjects: set[str] = set()  # the subjects of the active alarms
+        self._due = False  # whether a review is scheduled
+        self._saving = trio.Lock()
+
+    # --- noticing -------------------------------------------------------------------------------------------
+    def load(self, change: Change) -> None:
+        """Take up a lost edit that the daemon's previous run has saved."""
+        if isinstance(change.body, Replaced) and not self._saving.locked():
+            self._lost[change.key.id] = decode_item(change.body.record)
+
+    def changed(self, update: Update) -> None:
+        """Check whether a record's new version has replaced an edit, or settles an earlier loss."""
+        item, before, id_ = update.item, update.before, update.key.id
+        if item is None:
+            return
+        if update.sender is None and item.version.writer == self._cluster.me:
+            self._settle(item)
+        elif before is not None:
+            self.check(before)
+        if isinstance(item.body, Removed) and not item.body.into and item.version.writer != self._cluster.me:
+            self._sweep(item)
+        if id_ in self._lost:
+            self._review_soon()
+
+    def check(self, edit: Item) -> None:
+        """Note ``edit`` as lost if the stored version of its record was written without knowledge of it."""
+        winner = self._cluster.store.lookup(edit.key)
+        if winner is None or edit.kind not in edits.KINDS:
+            return
+        if isinstance(winner.body, Removed):
+            is_lost = not winner.body.into and edits.sweeps_away(winner, edit)
+        else:
+            is_lost = edits.overrules(winner, edit)
+        if is_lost and (edit.version.writer == self._cluster.me or not edits.is_listing(edit)):
+            self._note(edit)
+
+    def _sweep(self, tombstone: Item) -> None:
+        """Note this host's edits of a removed network's services and policy that the remover did not know."""
+        store = self._cluster.store
+        for item in itertools.chain(*map(store.live, edits.CONTENTS)):
+            is_mine = item.version.writer == self._cluster.me and describe.network_of(item) == tombstone.id
+            if is_mine and edits.sweeps_away(tombstone, item):
+                self._note(item)
+
+    def _note(self, edit: Item) -> None:
+        if isinstance(edit.body, Service) and not edit.dead and labelspec.follows_label(edit.body):
+            return  # no command made this edit, and the label is applied again or reported as not applied
+        # A network has no edits after its removal, which another host can only delay (networks/removal.py).
+        if not isinstance(edit.body, Removed):
+            self._lost[edit.id] = edits.bare(edit)
+            self._reported.pop(edit.id, None)
+            self._review_soon()
+
+    def _settle(self, edit: Item) -> None:
+        """Forget the losses that a new edit on this host makes obsolete."""
+        ids = [edit.id] if edit.id in self._lost else []
+        if isinstance(edit.body, Removed):
+            ids = [id_ for id_, lost in self._lost.items() if describe.network_of(lost) == edit.id]
+        if ids:
+            self._forget(ids)
+            self._show()
+            self._review_soon()
+
+    def _forget(self, ids: list[bytes]) -> None:
+        for id_ in ids:
+            del self._lost[id_]
+            self._reported.pop(id_, None)
+
+    # --- reporting ------------------------------------------------------------------------------------------
+    def _review_soon(self) -> None:
+        async def review_later() -> None:
+            try:
+                await self._save()
+                await trio.sleep(SETTLE_S)
+            finally:
+                self._due = False
+            await self.review()
+
+        if not self._due:
+            self._due = True
+            self._cluster.background(review_later)
+
+    async def review(self) -> None:
+        """Report the lost edits whose settings are not in effect. Raises Unavailable on a disk error."""
+        self._forget([id_ for id_, lost in self._lost.items() if self._summary(lost) is None])
+        for id_, lost in self._lost.items():
+            if id_ not in self._reported:
+                self._reported[id_] = None
+                log.warning("change replaced", what=self._summary(lost))
+        self._show()
+        await self._save()
+
+    async def dismiss(self) -> int:
+        """Stop reporting the lost edits, and return their number. Raises Unavailable on a disk error."""
+        ids = [*self._reported]
+        self._forget(ids)
+        self._show()
+        await self._save()
+        return len(ids)
+
+    def _show(self) -> None:
+        """Raise an alarm for each of the first few lost edits, and clear the others."""
+        alarms, remedy = dict[str, Alarm](), shell.meshctl("status", "--dismiss")
+        for id_ in itertools.islice(self._reported, LISTED_MAX):
+            if summary := self._summary(self._lost[id_]):
+                alarms[text_id(id_)] = REPLACED(summary, HINT, remedy=remedy, subject=text_id(id_))
+        if (more := len(self._reported) - LISTED_MAX) > 0:
+            summary = f"further changes were replaced ({more})"
+            alarms[""] = REPLACED(summary, "to list them", remedy="journalctl -u meshd -g 'change replaced'")
+        for subject in self._subjects - alarms.keys():
+            self._cluster.alarms.clear(REPLACED, subject)
+        for alarm in alarms.values():
+            self._cluster.alarms.report(alarm)
+        self._subjects = {*alarms}
+
+    def _summary(self, lost: Item) -> str | None:
+        """Say what has replaced an edit. Return None if the edit's settings are in effect after all."""
+        cluster, network_id = self._cluster, describe.network_of(lost)
+        network = cluster.store.get(Kind.NETWORK, network_id) if network_id else None
+        winner = network if network is not None and network.dead else cluster.store.lookup(lost.key)
+        if winner is None or (wanted := describe.settings(lost)) == describe.settings(winner):
+            return None
+        subject = describe.subject(lost, getattr(network and network.body, "name", "(unknown)"))
+        mine, theirs = describe.contrast(wanted, describe.settings(winner))
+        if winner.key != lost.key:
+            theirs = "network removed"
+        by, instead = cluster.host_name(lost.version.writer), cluster.host_name(winner.version.writer)
+        replaced = f"was replaced by a concurrent one on {instead} ({theirs})"
+        return f"{subject}: the change on {by} ({mine}) {replaced}"
+
+    async def _save(self) -> None:
+        """Write the lost edits to the journal, so that a restart does not hide them."""
+        async with self._saving:
+            saved = {item.id: item for item in self._cluster.store.all(Kind.REPLACED)}
+            items = []
+            for id_, lost in self._lost.items():
+                body, before = Replaced(encode_item(lost)), saved.get(id_)
+                if before is None or before.body != body:
+                    items.append(Item(Kind.REPLACED, id_, edits.update(before, self._cluster.me, 0), body))
+            forget = [Key(Kind.REPLACED, id_) for id_ in saved.keys() - self._lost.keys()]
+            if items or forget:
+                await self._cluster.commit(items, forget)
+
+
+class DismissedShape(msgspec.Struct, frozen=True):
+    """The number of replaced changes that are no longer reported."""
+
+    dismissed: int
+
+
+async def _dismiss_replaced_changes(call: Call) -> DismissedShape:
+    """Stop reporting the changes that concurrent changes on other hosts have replaced."""
+    return DismissedShape(await call.cluster.part(Notices).dismiss())
+
+
+ROUTE = Route("DELETE", "/v1/replaced", _dismiss_replaced_changes, "replaced-dismiss")

@@ -1,0 +1,148 @@
+"""The rule that orders edits of the records that operators change from any host. No I/O.
+
+The later edit wins. An edit's version is its host's wall-clock time, raised if necessary above the version
+that it replaces. So an edit always outranks every edit that its host knew, whatever the clocks say, and
+clocks only order *concurrent* edits: those made without knowledge of each other.
+
+Networks and services own addresses, which their removal releases. So their versions have a more significant
+part, by which a removal or a new creation outranks every update.
+
+Each edit also lists, in its field ``seen``, the latest version by each host that it builds on. From that, a
+host can tell that its own edit has lost to a concurrent one, and tell the operator (diagnose/replaced.py).
+"""
+
+from collections.abc import Iterable
+from typing import Any
+
+import msgspec
+
+from meshd.model import FIRST_LOCAL_KIND, SEEN_MAX, Item, Kind, Version
+
+CONTENTS = (Kind.SERVICE, Kind.RULE, Kind.ISOLATION)  # the kinds of edits that belong to a network
+KINDS = (Kind.NETWORK, Kind.RECORD, *CONTENTS)
+
+TIME_MAX_MS = 1 << 42  # in the year 2109. A clock beyond that must not use up the version numbers
+
+# A network's ``Version.counter`` is its number of removals times ROUND, plus the time of its last update.
+# Earlier versions of meshd fixed that layout, which has room only for whole seconds.
+ROUND = 1 << 32
+SECONDS_MAX = ROUND - 2**20
+
+# A service's ``Version.incarnation`` is the time of its creation, followed by this many random bits. They
+# keep two creations in the same millisecond apart.
+TIE_BITS = 20
+REMOVAL = 1 << 62  # the ``Version.counter`` of a service's tombstone
+
+HOSTS_LISTED = 6  # the most hosts whose versions a record lists
+# In ``seen``, this writer stands for all hosts. It covers versions that are not listed one by one, either for
+# lack of room or because an earlier version of meshd has not recorded them.
+ANYONE = b""
+
+
+# --- versions -----------------------------------------------------------------------------------------------
+def _later(previous: int, now: int) -> int:
+    return max(previous + 1, min(now, TIME_MAX_MS))
+
+
+def update(before: Item | None, writer: bytes, now_ms: int) -> Version:
+    """Return the version of an edit that replaces ``before``, which is None for a new record."""
+    if before is None:
+        return Version(0, _later(-1, now_ms), writer)
+    incarnation, counter, _ = before.version
+    if before.kind in (Kind.NETWORK, Kind.LOCAL_NETWORK):
+        removals, updated = divmod(counter, ROUND)
+        counter = removals * ROUND + _later(updated, min(now_ms // 1000, SECONDS_MAX))
+        return Version(incarnation, counter, writer)
+    return Version(incarnation, _later(counter, now_ms), writer)
+
+
+def service_creation(before: Item | None, writer: bytes, now_ms: int, random: int) -> Version:
+    """Return the first version of a service. ``before`` is the tombstone of an earlier one of that name."""
+    created = _later(-1 if before is None else before.version.incarnation >> TIE_BITS, now_ms)
+    return Version(created << TIE_BITS | random % (1 << TIE_BITS), 0, writer)
+
+
+def service_removal(before: Item, writer: bytes) -> Version:
+    """Return the version of a service's tombstone."""
+    return Version(before.version.incarnation, REMOVAL, writer)
+
+
+def network_removal(before: Item, writer: bytes) -> Version:
+    """Return the version of a network's tombstone."""
+    return Version(0, (before.version.counter // ROUND + 1) * ROUND, writer)
+
+
+# --- what an edit has seen ----------------------------------------------------------------------------------
+def building_on(before: Item | None, edit: Item) -> Item:
+    """Return an unsigned ``edit`` that lists its own version, that of ``before``, and their predecessors."""
+    if edit.kind >= FIRST_LOCAL_KIND:
+        return bare(edit)
+    versions = [edit.version]
+    if before is not None:
+        versions += _seen(before)
+        if not is_listing(before):
+            versions.append(before.version._replace(writer=ANYONE))
+    return _with_seen(edit, _latest(versions, HOSTS_LISTED))
+
+
+def bare(edit: Item) -> Item:
+    """Return an edit without its signature and its list of versions."""
+    return _with_seen(edit, ())
+
+
+def is_listing(item: Item) -> bool:
+    """Return whether a record lists the versions that it builds on. Earlier versions of meshd do not."""
+    return item.version in _seen(item)
+
+
+def overrules(winner: Item, loser: Item) -> bool:
+    """Return whether ``winner`` is known to have replaced ``loser`` without building on it."""
+    seen = _seen(winner)
+    # An earlier version of meshd copies the list unchanged, which still shows whether it knew a listing edit.
+    can_tell = is_listing(winner) or (bool(seen) and is_listing(loser))
+    return can_tell and winner.version > loser.version and not _covers(seen, loser.version)
+
+
+def removing_with(contents: Iterable[Item], tombstone: Item) -> Item:
+    """Return a network's tombstone that lists each host's latest edit of the network or its ``contents``."""
+    times = (_time(item.kind, version) for item in contents for version in (item.version, *_seen(item)))
+    return _with_seen(tombstone, _latest([Version(0, 0, ANYONE), *times], SEEN_MAX - 1))
+
+
+def sweeps_away(tombstone: Item, edit: Item) -> bool:
+    """Return whether a network was removed without knowledge of an edit of the network or its contents."""
+    seen = _seen(tombstone)
+    return bool(seen) and is_listing(edit) and not _covers(seen, _time(edit.kind, edit.version))
+
+
+def _time(kind: int, version: Version) -> Version:
+    """Convert a version to (0, Unix time in ms, writer), so that the edits of different records compare."""
+    incarnation, counter, writer = version
+    if kind == Kind.NETWORK:
+        return Version(0, counter % ROUND * 1000, writer)
+    if kind == Kind.SERVICE:
+        return Version(0, max(incarnation >> TIE_BITS, counter % REMOVAL), writer)
+    return Version(0, counter, writer)
+
+
+def _latest(versions: Iterable[Version], hosts: int) -> tuple[Version, ...]:
+    """Return the latest version of each of the last ``hosts`` writers, and one that covers all others."""
+    latest = {version.writer: version for version in sorted(versions)}
+    others = [latest.pop(ANYONE)] if ANYONE in latest else []
+    listed = sorted(latest.values(), reverse=True)
+    others += listed[hosts:]
+    return (*listed[:hosts], *([max(others)._replace(writer=ANYONE)] if others else ()))
+
+
+def _covers(seen: Iterable[Version], version: Version) -> bool:
+    return any(each.writer in (version.writer, ANYONE) and each[:2] >= version[:2] for each in seen)
+
+
+def _seen(item: Item) -> list[Version]:
+    return [Version(*each) for each in getattr(item.body, "seen", ())]
+
+
+def _with_seen(item: Item, seen: Iterable[Version]) -> Item:
+    body: Any = item.body
+    listed = tuple(map(tuple, seen))
+    return msgspec.structs.replace(item, body=msgspec.structs.replace(body, seen=listed, proof=b""))
