@@ -30,7 +30,7 @@ async def test_an_endpoint_that_peers_take_for_void_is_told_anew_but_not_before_
 ):
     """It may have ended in what this host has lost."""
     machine = Machine(tmp_path)
-    machine.neighbour_limits = dict
+    machine.neighbour_limits, machine.links_exist = dict, lambda names: set()
     async with machine.daemon(Life()) as cluster, trio.open_nursery() as nursery:
         await blue_with_web(cluster)
         (web,) = cluster.endpoints
