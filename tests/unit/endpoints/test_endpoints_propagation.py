@@ -73,6 +73,22 @@ async def test_who_is_silent_is_asked_again_and_named_in_the_end(world, autojump
     assert len(world.said) > 3
 
 
+async def test_the_wait_goes_on_while_hosts_keep_answering(nursery, autojump_clock):
+    one, *others = (world := World(5)).hosts
+    await create_network(one, NetworkRequest("blue", subnets=("10.1.0.0/24",)))
+    found, *_ = [await attach(host, ask(cookie=n + 1)) for n, host in enumerate(world.hosts)]
+    reach, item = Propagation(one), one.store.get(Kind.ENDPOINT, found.id)
+    one.send = lambda to, messages: None
+
+    @nursery.start_soon
+    async def answers():
+        for host in others[:-1]:
+            await trio.sleep(0.8 * WAIT_S)
+            reach.told(host.me, RowsTold(item.id, item.seq))
+
+    assert await reach.wait(found.id) == [others[-1].me]
+
+
 async def test_the_loop_goes_on_while_many_hosts_are_asked(autojump_clock):
     one, *others = (world := World(8)).hosts
     await create_network(one, NetworkRequest("blue", subnets=("10.1.0.0/24",)))
