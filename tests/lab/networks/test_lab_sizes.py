@@ -203,11 +203,11 @@ def test_every_size_passes_a_wide_path_and_leaves_the_tunnels_whole(scene, netwo
         assert not any(map(is_clamping, lab.hosts))
 
 
-def assert_udp_passes(scene, network, *, fragments):
-    """Check all sizes where meshd can carry them (docs/networks.md), and elsewhere those that fit the path."""
+def assert_udp_passes(scene, network, *, fragments, br_netfilter):
+    """Check all sizes where meshd can carry them (docs/dataplane.md), and elsewhere those that fit the path."""
     flows = in_tunnel(scene.flows[network])
     assert lost_sizes(flows, "udp", learning=True, up_to=FITS) == {}, network
-    if scene.lab.underlay == 4 and (fragments or network != "encrypted"):
+    if scene.lab.underlay == 4 and not br_netfilter and (fragments or network != "encrypted"):
         carried = [flow for flow in flows if network == "encrypted" or "service" not in flow.name]
         assert lost_sizes(carried, "udp", learning=True) == {}, network
 
@@ -219,7 +219,7 @@ def test_a_narrow_path_carries_all_tcp_and_most_udp(scene, fragments):
             for network, flows in scene.flows.items():
                 forget_path_mtus(scene)
                 assert lost_sizes(in_tunnel(flows), "tcp") == {}, (on, network)
-                assert_udp_passes(scene, network, fragments=fragments)
+                assert_udp_passes(scene, network, fragments=fragments, br_netfilter=on)
 
 
 def test_an_open_connection_and_a_restarted_daemon_adapt_to_a_narrow_path(scene):
