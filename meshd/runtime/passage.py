@@ -62,6 +62,7 @@ class Passage:
             repaired += [named(chain) for chain, kind in edits if kind == "restored"]
             internal = self._openings.unfiltered_bridges() if self._in_use else set()
             self._openings.repair_queries()
+            self._openings.ensure("output", wanted=self._in_use and self._may_open)
         with self._attempt():
             repaired += self._transit.repair(internal)
         if repaired:
@@ -85,6 +86,7 @@ class Passage:
         self._transit.remove()
         self._openings.ensure("forward", wanted=False)
         self._openings.ensure("input", wanted=False)
+        self._openings.ensure("output", wanted=False)
 
     def take_reports(self) -> Iterator[object]:
         """Yield the events (reports.py) since the last call. Call this on the event loop."""

@@ -15,6 +15,7 @@ from meshd.services.declarations import Declarations
 from meshd.services.declared import Declared
 from meshd.services.dnsnames import DnsNames
 from meshd.services.monitor import Monitor
+from meshd.services.ports.watch import PortWatch
 from meshd.services.projects import Projects
 from meshd.services.table import ServiceTable
 from meshd.state.store import Change
@@ -27,12 +28,14 @@ def _hooks(cluster: Cluster) -> Hooks:
     checker = Checker(cluster, partial(health.checks_of, table))
     monitor, projects, declarations = Monitor(cluster, table), Projects(cluster, table), Declarations(table)
     declared = Declared(cluster, table, declarations)
+    ports = PortWatch(cluster, table)
     resolver.use_services(DnsNames(table))
     table.listeners.append(lambda _: resolver.forget())
 
     def index_endpoint(change: Change) -> None:
         declarations.index(change)
         projects.index(change)
+        ports.endpoint_changed(change)
 
     def endpoint_changed(change: Change) -> None:
         declared.endpoint_changed(change)
@@ -59,7 +62,8 @@ def _hooks(cluster: Cluster) -> Hooks:
             Kind.NETWORK: network_changed,
         },
         tasks=[checker.run, monitor.run],
-        jobs=[Job(declared.apply, every_s=DECLARED_AGAIN_S), Job(projects.review)],
+        jobs=[Job(declared.apply, every_s=DECLARED_AGAIN_S), Job(projects.review), Job(ports.check)],
+        rulesets=ports.tables.rulesets,
         queries=[
             drain.DRAIN.answered_by(partial(drain.answer_drain, cluster)),
             drain.CONNECTIONS.answered_by(partial(drain.answer_connections, cluster)),

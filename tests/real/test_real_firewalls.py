@@ -6,17 +6,20 @@ import json
 import shutil
 import subprocess
 from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import NamedTuple
 
 import pytest
 from booted import ROOT, BootedHost, base, wait_for
 
+from meshctl.lab import wires
 from meshctl.lab.cluster import Lab
 from meshctl.lab.files import ROOT as LABS
 from meshctl.lab.host import Host
 from tests.lab.labtools import Attached, no_ping_is_lost
 from tests.support.published import BOTH, LAN_V4, LAN_V6, SERVER, V4, V6, asked, server_in
+from tests.support.uplinks import CLIENT, SECOND, second_uplink
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 
@@ -75,10 +78,11 @@ def attach(lab: Lab, host: Host, name: str, *flags: str) -> Attached:
     )
 
 
-def documented(program: str) -> str:
-    """Return the manual's commands that open meshd's ports."""
+def documented(program: str, *, outgoing: bool = False) -> str:
+    """Return the manual's commands that open meshd's ports, for incoming or for outgoing packets."""
     lines = (ROOT / "docs/firewalls.md").read_text().splitlines()
-    return "\n".join(line for line in lines if line.startswith(f"    {program} ") and "7947" in line)
+    opening = (line for line in lines if line.startswith(f"    {program} ") and "7947" in line)
+    return "\n".join(line for line in opening if (" out " in line) == outgoing)
 
 
 def complaints(host: Host) -> dict[str, str]:
@@ -211,3 +215,121 @@ def test_ufw_needs_no_command_unless_meshd_may_not_add_rules(site: Site) -> None
     assert not any(gets_out(site, seconds=0.5))
     site.system.sh("ufw route allow in on mo+; ufw route allow out on mo+")
     all_works(site)
+
+
+@contextmanager
+def services(site: Site) -> Iterator[str]:
+    """Publish `web` on port 8081 and `db` on 8082, as services. Yield a client on the first host's second uplink."""
+    with server_in(site.db.ns, SERVER), second_uplink(site.lab, site.host) as far:
+        for name, port in (("web", 8081), ("db", 8082)):
+            ports = (
+                "--port",
+                "80",
+                "--port",
+                "80/udp",
+                "--publish",
+                f"{port}:80",
+                "--publish",
+                f"{port}:80/udp",
+            )
+            site.host.json("service", "create", "blue", name, *ports, "--check", "tcp")
+        yield far
+
+
+def unanswered(site: Site, far: str) -> list[tuple[str, str, int]]:
+    """Call all ports on both hosts and on the second uplink, and return the calls that failed."""
+    other = [wires.address(2, version) for version in (4, 6)]
+    ways = [(site.lab.lan, (V4, V6), (LAN_V4, LAN_V6), port) for port in (8080, 8081, 8082)]
+    ways += [(far, SECOND, CLIENT, port) for port in (8080, 8081, 8082)]
+    ways += [(site.lab.lan, other, (LAN_V4, LAN_V6), 8081)]
+    ways += [(site.web.ns, site.host.get("services", "db")["ips"], site.web.ips, 80)]
+    return [
+        (kind, ip, port)
+        for ns, ips, sources, port in ways
+        for ip, source in zip(ips, sources, strict=True)
+        for kind in BOTH
+        if asked(ns, (kind, ip, port), seconds=0.3) != [source]
+    ]
+
+
+def all_ports_work(site: Site, far: str) -> None:
+    try:
+        wait_for("all ports to answer", lambda: not unanswered(site, far), NOTICED_S)
+    except AssertionError:
+        print(unanswered(site, far), complaints(site.host))
+        raise
+    wait_for("the complaints to end", lambda: not complaints(site.host), NOTICED_S)
+
+
+def configure_firewalld(site: Site, setting: str, value: str) -> None:
+    site.system.sh(
+        f"sed -i s/^{setting}=.*/{setting}={value}/ /etc/firewalld/firewalld.conf; firewall-cmd --reload"
+    )
+
+
+def follow_advice_about(site: Site, words: str) -> None:
+    wait_for(words, lambda: words in site.host.meshctl("status").stdout, NOTICED_S)
+    follow_advice(site, "other firewalls")
+
+
+@pytest.mark.remedy("port-blocked")
+def test_published_ports_behind_the_strict_settings_of_firewalld(site: Site) -> None:
+    start_firewalld(site, "firewall-cmd --permanent --zone=trusted --add-interface=mo+")
+    with services(site) as far:
+        all_ports_work(site, far)
+        configure_firewalld(site, "IPv6_rpfilter", "loose-forward")
+        all_ports_work(site, far)
+
+        configure_firewalld(site, "IPv6_rpfilter", "strict-forward")
+        assert {ip for _, ip, _ in unanswered(site, far)} >= {SECOND[1]}
+        follow_advice_about(
+            site, "firewalld (IPv6_rpfilter) blocks published port 8080/tcp of endpoint web on eth1"
+        )
+        all_ports_work(site, far)
+
+        configure_firewalld(site, "StrictForwardPorts", "yes")
+        assert ("tcp", V4, 8082) in unanswered(site, far)
+        follow_advice_about(site, "firewalld (StrictForwardPorts) blocks published port 8080/tcp")
+        follow_advice(site, "names")
+        all_ports_work(site, far)
+        all_works(site)
+
+
+@pytest.mark.remedy("port-blocked")
+def test_published_ports_behind_a_firewalld_policy_that_denies_outgoing_traffic(site: Site) -> None:
+    policy = "firewall-cmd --permanent --policy=out"
+    start_firewalld(
+        site,
+        "firewall-cmd --permanent --zone=trusted --add-interface=mo+",
+        f"firewall-cmd --permanent --new-policy=out; {policy} --add-ingress-zone=HOST --add-egress-zone=ANY",
+        f"{policy} --set-target=REJECT; {policy} --add-protocol=ipv6-icmp",
+        f"{policy} --add-port=7947/tcp --add-port=7947/udp --add-port=4789/udp",
+    )
+    with services(site) as far:
+        follow_advice_about(site, "firewalld blocks the clients that other hosts forward to service web")
+        all_ports_work(site, far)
+
+
+@pytest.mark.remedy("port-blocked")
+def test_published_ports_behind_ufw_that_denies_everything_by_default(site: Site) -> None:
+    defaults = "ufw default deny outgoing; ufw default deny routed"
+    site.system.sh(
+        "\n".join([documented("ufw"), documented("ufw", outgoing=True), defaults, "ufw --force enable"])
+    )
+    with services(site) as far:
+        all_ports_work(site, far)
+        assert (
+            asked(site.host.ns, ("tcp", LAN_V4, 80), ("tcp", site.web.v4, 80), seconds=0.5)
+            == ["TimeoutError"] * 2
+        )
+
+        site.system.sh("ufw route deny to any port 80")
+        assert ("tcp", V4, 8082) in unanswered(site, far)
+        follow_advice_about(site, "ufw blocks published port 8080/tcp of endpoint web")
+        all_ports_work(site, far)
+
+        site.host.configure(firewall={"open_forward": False})
+        site.host.json("reload")
+        site.system.sh("ufw allow in on mo+ to 169.254.53.53; ufw allow in on mo+ to fd53::53")
+        follow_advice_about(site, "ufw blocks the clients that other hosts forward to service web")
+        all_ports_work(site, far)

@@ -88,6 +88,9 @@ class Machine(FakeKernel):
     def far_end(self, device):
         return None
 
+    def route_back(self, marks, ours):
+        pass
+
     def local_addresses(self):
         return set()
 

@@ -73,7 +73,7 @@ def of_queries(
                 continue
             what = refused[chain].what if chain in refused else f"chain {chain} {DROPS_QUERIES}"
             commands = [
-                remedies.accept_queries(chain, family, table.names, by_rule=verdict.rule is not None)
+                remedies.accept_queries(chain, family, table.names, verdict.rule)
                 for family, verdict in dropped.items()
             ]
             if table.is_owned:
@@ -150,6 +150,7 @@ def _queries(sender: foreign.Sender) -> Iterator[verdicts.Packet]:
         yield {
             **sender.packet(l4proto=protocol),
             "ct status": "dnat",
+            "ct original proto-dst": 53,
             f"{sender.family} daddr": SERVERS[sender.family],
             "ip protocol" if sender.family == "ip" else "ip6 nexthdr": protocol,
             f"{protocol} dport": NAME_PORT,

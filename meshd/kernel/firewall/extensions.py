@@ -1,6 +1,6 @@
 """Reads the settings of iptables extensions, of which nft's JSON listing shows only the name.
 
-Layouts: linux/netfilter/nf_tables_compat.h, xt_comment.h, xt_conntrack.h (revisions 2 and 3).
+Layouts: linux/netfilter/nf_tables_compat.h, xt_comment.h, xt_conntrack.h (revisions 2 and 3), xt_rpfilter.h.
 """
 
 import struct
@@ -13,10 +13,11 @@ from meshd.plan.host import verdicts
 NFTA_EXPR_NAME, NFTA_EXPR_DATA = 1, 2
 NFTA_MATCH_NAME, NFTA_MATCH_INFO = 1, 3
 XT_CONNTRACK_STATE, XT_CONNTRACK_STATE_ALIAS = 1, 1 << 13
+XT_RPFILTER_LOOSE, XT_RPFILTER_VALID_MARK, XT_RPFILTER_INVERT = 1, 2, 8
 STATES = {"invalid": 1, "established": 2, "related": 4, "new": 8, "untracked": 256}
 
 _CONNTRACK = struct.Struct("=146xHHH")  # match_flags, invert_flags, state_mask
-_READ = ("comment", "conntrack")
+_READ = ("comment", "conntrack", "rpfilter")
 
 
 def are_in(rule: dict[str, Any]) -> bool:
@@ -25,7 +26,7 @@ def are_in(rule: dict[str, Any]) -> bool:
 
 
 def resolve(rule: dict[str, Any], expressions: bytes) -> None:
-    """Rewrite a listed rule's comment and ``--ctstate`` in nft's own form.
+    """Rewrite a listed rule's comment, ``--ctstate`` and ``-m rpfilter`` in nft's own form.
 
     ``expressions`` is the rule's NFTA_RULE_EXPRESSIONS. meshd's own comments become extensions too, when its
     rules go through iptables-save and iptables-restore.
@@ -33,6 +34,9 @@ def resolve(rule: dict[str, Any], expressions: bytes) -> None:
     settings = dict(_matches(expressions))
     if "comment" in settings:
         rule["comment"] = settings["comment"].partition(b"\0")[0].decode(errors="replace")
+    for index, part in enumerate(rule["expr"]):
+        if verdicts.extension(part, "match") == "rpfilter" and settings.get("rpfilter"):
+            rule["expr"][index] = _reverse_path(settings["rpfilter"][0])
     places = [i for i, part in enumerate(rule["expr"]) if verdicts.extension(part, "match") == "conntrack"]
     if len(places) == 1 and len(info := settings.get("conntrack", b"")) >= _CONNTRACK.size:
         tested, inverted, mask = _CONNTRACK.unpack_from(info)
@@ -41,6 +45,12 @@ def resolve(rule: dict[str, Any], expressions: bytes) -> None:
             rule["expr"][places[0]] = {
                 "match": {"op": "in", "left": {"ct": {"key": "state"}}, "right": states}
             }
+
+
+def _reverse_path(flags: int) -> verdicts.Part:
+    keys = {"saddr": True, "mark": flags & XT_RPFILTER_VALID_MARK, "iif": not flags & XT_RPFILTER_LOOSE}
+    lookup = {"fib": {"result": "oif", "flags": [key for key, used in keys.items() if used]}}
+    return {"match": {"op": "==", "left": lookup, "right": not flags & XT_RPFILTER_INVERT}}
 
 
 def _matches(expressions: bytes) -> Iterator[tuple[str, bytes]]:

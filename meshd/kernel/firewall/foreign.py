@@ -106,10 +106,14 @@ class Firewalls:
         self._tables: dict[tuple[str, str], Table] = {}
 
     def on(self, hook: str) -> dict[Table, list[dict[str, Any]]]:
-        """Return the base chains on a hook, by table."""
+        """Return the base chains on a hook, by table. NAT chains are left out, because they can be huge."""
         found: dict[Table, list[dict[str, Any]]] = {}
         for chain in self._chains:
-            if is_on_hook(chain, hook) and not names.is_our_table(chain["table"]):
+            if (
+                is_on_hook(chain, hook)
+                and chain.get("type") != "nat"
+                and not names.is_our_table(chain["table"])
+            ):
                 found.setdefault(self._table(chain["family"], chain["table"]), []).append(chain)
         return found
 

@@ -93,6 +93,7 @@ class Openings:
                 refused[each.chain] = error
         if hook == "input":
             self.blocked[hook] = blockers.of_queries(self.firewalls(), refused)
+        if hook != "forward":  # services/ports reports the output chains that stay closed
             return []
         self.blocked[hook] = refused | blockers.of_forwarding(firewalls) if wanted else {}
         edits = [Edit(each.chain, kind) for each in done if (kind := self._kind(each))]

@@ -15,10 +15,11 @@ from meshd.plan.host.defaultdrop import Place, Rules
 from meshd.plan.host.remedies import SERVERS
 from meshd.plan.host.verdicts import Part, Rule
 
-Hook = Literal["forward", "input"]
-"""On ``forward``, meshd accepts its bridges' packets. On ``input``, it accepts containers' DNS queries."""
+Hook = Literal["forward", "input", "output"]
+"""On ``forward``, meshd accepts its bridges' packets. On ``input``, it accepts containers' DNS queries. On
+``output``, it accepts the packets that the host sends for services (names.OWN_MARKS)."""
 
-COMMENT = re.compile(rf"{names.MARK}(-\d+)?: (open_forward|queries)")
+COMMENT = re.compile(rf"{names.MARK}(-\d+)?: (open_forward|queries|services)")
 """Matches the comments of the rules of all meshd clusters on this host."""
 
 BRIDGES = f"{names.BRIDGE}*"  # also covers the devices of --host-access
@@ -26,6 +27,9 @@ _DOCKER_BRIDGE = re.compile("docker0|docker_gwbridge|br-[0-9a-f]{12}")
 _DOCKER_ISOLATION = "DOCKER-ISOLATION-STAGE-1"
 _ACCEPT: Part = {"accept": None}
 _DROP: Part = {"drop": None}
+# The masks and values that together match names.OWN_MARKS. Some versions of nft list a mask of leading ones
+# in another form, so the masks leave out the first four bits.
+_OWN_MARKS = ((0x0FFF_F000, 0x1000), (0x0FFF_E000, 0x2000))
 
 
 class Addition(NamedTuple):
@@ -48,7 +52,9 @@ def comment(hook: Hook, table: str) -> str:
 
     Only one cluster on a host can run the name server, so the rule for DNS queries names none.
     """
-    return f"{table}: open_forward" if hook == "forward" else f"{names.MARK}: queries"
+    if hook == "input":
+        return f"{names.MARK}: queries"
+    return f"{table}: {'open_forward' if hook == 'forward' else 'services'}"
 
 
 def plan(base: Mapping[str, Any], rules: Rules, devices: Sequence[str]) -> Plan:
@@ -57,6 +63,10 @@ def plan(base: Mapping[str, Any], rules: Rules, devices: Sequence[str]) -> Plan:
     places = defaultdrop.places(base, theirs)
     if base["hook"] == "input":
         exceptions, accepts = [], list(_queries(base["family"]))
+    elif base["hook"] == "output":
+        exceptions = [[_interface("oifname", name), _DROP] for name in names.lookalikes(devices)]
+        accepts = list(_own_packets())
+        places = [place for place in places if not place.shared]
     elif shared := [place.chain for place in places if place.shared]:
         return Plan([], "" if _forwards_bridges(base, theirs) else shared[0])
     else:
@@ -126,6 +136,13 @@ def _queries(table_family: str) -> Iterator[list[Part]]:
             yield [_interface("iifname", BRIDGES), destination, _ACCEPT]
 
 
+def _own_packets() -> Iterator[list[Part]]:
+    """Yield the accept rules for health checks, and for replies to clients that another host forwards."""
+    for mask, value in _OWN_MARKS:
+        marked = _match({"&": [{"meta": {"key": "mark"}}, mask]}, value)
+        yield [_interface("oifname", BRIDGES), marked, _ACCEPT]
+
+
 def _docker_bridges(forward: Sequence[Rule], devices: Iterable[str]) -> list[list[Part]]:
     """Keep the default drop for packets to Docker's bridges.
 
@@ -150,5 +167,5 @@ def _interface(way: str, name: str, op: str = "==") -> Part:
     return _match({"meta": {"key": way}}, name, op)
 
 
-def _match(left: Part, right: str, op: str = "==") -> Part:
+def _match(left: Part, right: str | int, op: str = "==") -> Part:
     return {"match": {"op": op, "left": left, "right": right}}

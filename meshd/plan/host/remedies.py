@@ -4,10 +4,22 @@ import shlex
 from collections.abc import Collection, Iterable
 
 from meshd import shell
-from meshd.plan.names import BRIDGE, NAME_SERVERS
+from meshd.plan.host.verdicts import Rule
+from meshd.plan.names import BRIDGE, NAME_PORT, NAME_SERVERS
 from meshd.plan.objects import Chain
 
 FIREWALLD = "firewalld"  # the name of firewalld's nftables table
+RELOAD_FIREWALLD = "firewall-cmd --reload"
+TRUST_BRIDGES = f"firewall-cmd --permanent --zone=trusted --add-interface={BRIDGE}+"
+FIREWALLD_TO_BRIDGES = " && ".join(
+    f"firewall-cmd --permanent {options}"
+    for options in (
+        "--new-policy=meshd",
+        "--policy=meshd --add-ingress-zone=HOST --add-egress-zone=trusted --set-priority=-32000",
+        "--policy=meshd --set-target=ACCEPT",
+    )
+)
+"""The commands for a firewalld policy that lets the host itself send to the trusted zone."""
 SERVERS = dict(zip(("ip", "ip6"), NAME_SERVERS, strict=True))
 """The name server's address by nft family."""
 
@@ -22,23 +34,46 @@ def trust_bridges(*, outranked: bool = False) -> str:
     if not outranked:
         return f"firewall-cmd --permanent {add} && firewall-cmd {add}"
     first = "firewall-cmd --permanent --zone=trusted --set-priority=-1"
-    return f"{first} && firewall-cmd --permanent {add} && firewall-cmd --reload"
+    return f"{first} && {TRUST_BRIDGES} && {RELOAD_FIREWALLD}"
 
 
-def accept_queries(chain: Chain, family: str, neighbours: Collection[str], *, by_rule: bool = False) -> str:
+def is_strict_forwarding(rule: Rule) -> bool:
+    """Return whether a refusal of firewalld's comes from its setting StrictForwardPorts=yes."""
+    return rule.get("chain") in ("filter_FORWARD_dnat", "filter_INPUT_dnat")
+
+
+def allow_translated(ports: str, protocol: str, *, local: bool = False) -> str:
+    """Return the command that exempts ports from StrictForwardPorts. ``local`` is for redirects to the host.
+
+    firewalld accepts DNAT only for ports that it has a forward-port rule for. This rule never translates
+    anything itself, because no packet arrives from the loopback address.
+    """
+    to = f"to-port={NAME_PORT}" if local else "to-addr=127.0.0.1"
+    rule = f"rule family=ipv4 source address=127.0.0.1 forward-port port={ports} protocol={protocol} {to}"
+    return shell.command("firewall-cmd", "--permanent", "--add-rich-rule", rule)
+
+
+def is_ufw(chains: Iterable[str]) -> bool:
+    """Return whether ufw manages the nftables table that has these chains."""
+    return any(name.startswith("ufw") for name in chains)
+
+
+def accept_queries(chain: Chain, family: str, neighbours: Collection[str], rule: Rule | None = None) -> str:
     """Return the command that makes an input chain accept containers' DNS queries of one family (ip or ip6).
 
     ``neighbours`` names the chains in the same nftables table as ``chain``. Their names reveal whether ufw
-    manages the table. ``by_rule`` says that a rule drops the queries, not the chain's policy.
+    manages the table. ``rule`` is the rule that drops the queries, or None for the chain's policy.
     """
+    if chain.table == FIREWALLD and is_strict_forwarding(rule or {}):
+        return f"{allow_translated('53', 'udp', local=True)} && {RELOAD_FIREWALLD}"
     if chain.table == FIREWALLD:
         return trust_bridges()
-    if any(name.startswith("ufw") for name in neighbours):
-        return f"ufw {'prepend ' if by_rule else ''}allow in on {BRIDGE}+ to {SERVERS[family]}"
+    if is_ufw(neighbours):
+        return f"ufw {'prepend ' if rule else ''}allow in on {BRIDGE}+ to {SERVERS[family]}"
     if (chain.family, chain.table, chain.chain) == (family, "filter", "INPUT"):
         return iptables_accept_queries(f"{family}tables")
-    rule = f'insert rule {chain} iifname "{BRIDGE}*" {family} daddr {SERVERS[family]} accept'
-    return shell.command("nft", rule)
+    accept = f'insert rule {chain} iifname "{BRIDGE}*" {family} daddr {SERVERS[family]} accept'
+    return shell.command("nft", accept)
 
 
 def iptables_accept_forwarded(program: str, number: int, docker_bridges: Iterable[str]) -> str:

@@ -134,6 +134,10 @@ def _field(expression: object) -> str:
             return f"meta {key}"
         case {"ct": {"key": key, **direction}} if not direction:
             return f"ct {key}"
+        case {"ct": {"key": "proto-dst", "dir": "original"}}:
+            return "ct original proto-dst"
+        case {"fib": {"result": "oif" | "check", "flags": [*flags]}} if "saddr" in flags:
+            return " . ".join(["fib saddr", *(key for key in ("mark", "iif") if key in flags)])
         case {"payload": {"protocol": protocol, "field": field}}:
             return f"{protocol} {field}"
     return ""
@@ -151,6 +155,8 @@ def _equals(value: str | int, wanted: object) -> bool:
             return int(_address(low)) <= int(_address(value)) <= int(_address(high))
         case str() if wanted.endswith("*"):
             return str(value).startswith(wanted[:-1])
+        case "0" if isinstance(value, bool):  # nft lists ``fib ... oif 0`` with a string
+            return not value
     return value == wanted
 
 

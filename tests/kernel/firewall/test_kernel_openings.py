@@ -4,6 +4,7 @@ import contextlib
 import errno
 import json
 import re
+import socket
 import subprocess
 import time
 
@@ -13,6 +14,7 @@ from meshd.errors import KernelError
 from meshd.kernel.firewall import nfttool
 from meshd.kernel.firewall.openings import Edit
 from meshd.kernel.namespace import Namespace
+from meshd.plan.names import OWN_MARKS
 from meshd.plan.objects import Chain
 from tests.kernel.iproute2 import ip_batch
 from tests.kernel.scripted import refusal
@@ -98,6 +100,31 @@ def test_the_accepts_go_directly_before_the_default_drop_and_leave_nothing_behin
         assert findings(host) == [[], []], name
         ensure(host, wanted=False)
         assert chains(host) == before, name
+
+
+@pytest.mark.guest
+def test_an_output_chain_that_denies_by_default_lets_only_the_packets_of_services_into_the_bridges(host):
+    ip_batch(host, "link add mo01234567 type bridge", "link add eth0 type bridge")
+    for number, device in enumerate(("mo01234567", "eth0")):
+        ip_batch(host, f"address add 10.9.{number}.1/24 dev {device}", f"link set {device} up")
+    host.run("iptables-nft", "-P", "OUTPUT", "DROP")
+
+    def may_send(ip, mark):
+        with socket.socket(type=socket.SOCK_DGRAM) as sock, contextlib.suppress(PermissionError):
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_MARK, mark)
+            return sock.sendto(b"?", (ip, 9)) == 1
+        return False
+
+    ensure(host, "output")
+    marks = (0, OWN_MARKS[0] - 1, OWN_MARKS[0], 0x2000, OWN_MARKS[-1], OWN_MARKS[-1] + 1)
+    sent = {(ip, mark) for ip in ("10.9.0.2", "10.9.1.2") for mark in marks if host.call(may_send, ip, mark)}
+    assert sent == {("10.9.0.2", mark) for mark in marks if mark in OWN_MARKS}
+    assert host.run("iptables-nft", "-S", "OUTPUT").stdout.count("-o mo+ -m mark --mark") == 2
+    listed = host.run("nft", "-a", "list", "ruleset").stdout
+    ensure(host, "output")
+    assert host.run("nft", "-a", "list", "ruleset").stdout == listed, "the rules are recognised"
+    ensure(host, "output", wanted=False)
+    assert ours(host) == {}
 
 
 @pytest.mark.parametrize("program", ["iptables-nft", "ip6tables-nft"])

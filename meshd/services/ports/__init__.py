@@ -1,0 +1,1 @@
+"""Keeps published ports and services working beside the host's firewalls, uplinks and conntrack timeouts."""

@@ -1,0 +1,93 @@
+"""Which of another firewall's rules count as blocking a port, as the installed nft lists them."""
+
+from ipaddress import ip_address, ip_network
+
+import pytest
+
+from meshd.kernel.host import uplinks
+from meshd.kernel.host.uplinks import Uplink
+from meshd.kernel.namespace import Namespace
+from meshd.services.ports import blocked
+from meshd.services.ports.flows import Flow, Way
+from tests.kernel.iproute2 import ip_batch
+
+PUBLISHED = Flow(Way.PUBLISHED, "service web", "mo01234567", 4, "tcp", range(8080, 8090), 80)
+FORWARDED = PUBLISHED._replace(way=Way.FORWARDED)
+UPLINKS = [Uplink(f"eth{n}", ip_address(f"192.0.{n}.1").packed) for n in (0, 1)]
+
+FORWARD_RULES = {
+    "tcp dport 80 drop": True,
+    "ct status dnat reject": True,
+    "udp dport 80 accept; ip6 saddr ::1 accept; icmp type echo-request accept; ct state established accept; drop": True,
+    "meta l4proto tcp ct original proto-dst 8081 accept; drop": True,
+    'iifname vmap { "eth0" : jump refuse, "eth1" : goto refuse }': True,
+    "ip saddr 10.0.0.0/8 jump refuse; drop": True,
+    "tcp dport 81 drop": False,
+    "meta l4proto tcp ct original proto-dst 8080 accept; drop": False,
+    'iifname "eth0" drop': False,
+    "ip saddr 10.0.0.0/8 drop": False,
+    "ip saddr 10.0.0.0/8 accept; drop": False,
+    "ip saddr 10.0.0.0/8 return; drop": False,
+    "ip saddr 10.0.0.0/8 jump allow; drop": False,
+    "ip saddr vmap { 10.0.0.1 : goto allow }; drop": False,
+    "tcp dport @open accept; drop": False,
+    "tcp dport < 1024 accept; drop": False,
+    "limit rate 5/second accept; drop": False,
+}
+REVERSE_PATH_RULES = {
+    "fib saddr . iif oif missing drop": True,
+    "fib saddr . iif oif 0 drop": True,
+    "fib saddr . mark . iif oif missing drop": False,
+    "fib saddr . mark . iif oif exists accept; drop": False,
+    "fib saddr oif missing drop": False,
+}
+
+
+@pytest.fixture
+def host(netns):
+    with netns.call(Namespace) as netns.kernel:
+        yield netns
+
+
+def alarms(host, flow):
+    return host.call(lambda: blocked.alarms([flow], UPLINKS, host.kernel.openings.firewalls(), set()))
+
+
+def load(host, hook, rules):
+    host.run("nft", "-f", "-", input=f"""flush ruleset; table inet t {{
+        set open {{ type inet_service; }}; chain allow {{ accept; }}; chain refuse {{ log; reject; }}
+        chain c {{ type filter hook {hook} priority 0; {rules}; }}
+    }}""")  # fmt: skip
+
+
+@pytest.mark.parametrize(
+    ("flow", "hook", "cases"),
+    [(PUBLISHED, "forward", FORWARD_RULES), (FORWARDED, "prerouting", REVERSE_PATH_RULES)],
+)
+def test_a_port_is_blocked_only_if_no_client_can_pass(host, flow, hook, cases):
+    for rules, is_blocked in cases.items():
+        load(host, hook, rules)
+        assert len(alarms(host, flow)) == is_blocked, rules
+
+
+def test_the_remedy_opens_the_containers_ports_on_the_addresses_that_are_published(host):
+    load(host, "forward", 'iifname "eth0" drop')
+    assert not alarms(host, PUBLISHED._replace(within=ip_network("127.0.0.1")))
+    (alarm,) = alarms(host, PUBLISHED._replace(within=ip_network("192.0.0.0/24")))
+    assert alarm.summary == "chain inet t c blocks published port 8080-8089/tcp of service web"
+    host.run("sh", "-ec", alarm.remedy)
+    assert "tcp dport 80-89 accept" in host.run("nft", "list", "ruleset").stdout
+    assert not alarms(host, PUBLISHED._replace(within=ip_network("192.0.0.0/24")))
+
+
+@pytest.mark.guest
+def test_a_second_uplink_is_one_that_only_a_routing_rule_leads_to(host):
+    for number in (0, 1, 2):
+        ip_batch(host, f"link add eth{number} type bridge", f"link set eth{number} up")
+        ip_batch(host, f"address add 192.0.{number}.1/24 dev eth{number}")
+    ip_batch(host, "route add default via 192.0.0.9", "route add default via 192.0.1.9 table 100")
+    ip_batch(host, "rule add from 192.0.1.1 lookup 100")
+    for loose, strict in ((0, True), (2, False)):
+        host.run("sysctl", "-w", "net.ipv4.conf.all.rp_filter=1", f"net.ipv4.conf.eth1.rp_filter={loose}")
+        found = {each.device: each[2:] for each in host.call(uplinks.read)}
+        assert found == {"eth0": (False, False), "eth1": (True, strict), "eth2": (False, False)}

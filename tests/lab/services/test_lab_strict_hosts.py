@@ -1,0 +1,187 @@
+"""Published ports on hosts with a second uplink, without a default route, or with a strict firewall.
+
+Clients call host1, and the service's only backend runs on host2.
+"""
+
+import json
+import socket
+from contextlib import ExitStack
+
+import pytest
+
+from meshctl.lab import wires
+from meshctl.lab.host import wait_for
+from tests.support.lab_services import PROTOCOLS, PUBLISHED, br_netfilter_modes, site_in
+from tests.support.sockets import ANSWER_S, SILENCE_S, ask, connect, socket_in
+from tests.support.uplinks import CLIENT, SECOND, second_uplink, sh
+
+pytestmark = pytest.mark.long
+
+NOTICED_S = 75.0
+FIRST = [wires.address(1, version) for version in (4, 6)]
+LAN = [wires.address(wires.GATEWAY_NUMBER, version) for version in (4, 6)]
+KINDS = {"overlay": (), "host access": ("--host-access",)}
+DISCOVERY = "icmpv6 type { nd-neighbor-solicit, nd-neighbor-advert } accept"
+
+
+@pytest.fixture
+def site(lab2, new_network, attach):
+    with site_in(lab2, attach) as made:
+        yield made
+
+
+@pytest.fixture
+def far(lab2):
+    with second_uplink(lab2, lab2.hosts[0]) as ns:
+        yield ns
+
+
+@pytest.fixture
+def undo(lab2):
+    """An ExitStack. The hosts' own firewalls are removed after it."""
+    with ExitStack() as stack:
+        yield stack
+    for host in lab2.hosts:
+        sh(host.ns, "nft 'add table inet site; delete table inet site'; ip6tables-nft -t raw -F")
+        wait_for("the alarms to end", NOTICED_S, lambda host=host: not blocked(host))
+
+
+def publish(lab, site, network, **settings):
+    backend = site.backend(lab.hosts[1], network)
+    site.create(network, host=lab.hosts[1], **{"published": PUBLISHED, **settings})
+    return backend
+
+
+def firewall(host, hook, rules, priority=10):
+    chain = f"chain my_{hook} {{ type filter hook {hook} priority {priority}; {rules}; }}"
+    sh(host.ns, f"nft 'table inet site {{ {chain}; }}'")
+
+
+def answers(ns, ips, **options):
+    return [ask(ns, ip, 8080, protocol, **options) for ip in ips for protocol in PROTOCOLS]
+
+
+def expect(backend, ns, ips, seen):
+    wanted = [(backend.name, own) for own in seen for _ in PROTOCOLS]
+    wait_for(f"answers from {ips}", NOTICED_S, lambda: answers(ns, ips, seconds=1) == wanted)
+
+
+def blocked(host):
+    rows = json.loads(host.meshctl("-o", "json", "doctor").stdout)
+    return [row for row in rows if row["check"] == "other firewalls" and row["state"] != "ok"]
+
+
+def follow_advice(host, *alarms):
+    wait_for(
+        f"the alarms {alarms}",
+        NOTICED_S,
+        lambda: all(each in host.meshctl("status").stdout for each in alarms),
+    )
+    sh(host.ns, "\n".join(row["remedy"] for row in blocked(host)))
+    wait_for("the alarm to end", NOTICED_S, lambda: not blocked(host))
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_a_remote_backend_answers_on_a_second_uplink_although_its_host_has_no_default_route(
+    lab2, site, new_network, far, undo, kind
+):
+    private = lab2.hosts[1]
+    backend = publish(lab2, site, new_network("--ipv6", *KINDS[kind]))
+    sh(
+        private.ns,
+        "ip route delete default; ip -6 route delete default; sysctl -qw net.ipv4.conf.all.rp_filter=1",
+    )
+    undo.callback(sh, private.ns, "; ".join(f"ip route add default via {gateway}" for gateway in LAN))
+    for _ in br_netfilter_modes(lab2):
+        expect(backend, far, SECOND, CLIENT)
+        expect(backend, wires.lan_namespace(lab2.id), FIRST, LAN)
+
+
+def test_a_port_on_the_second_uplinks_address_answers_only_there(lab2, site, new_network, far):
+    published = [f"{ip}:8080:80/{protocol}" for ip in (SECOND[0], f"[{SECOND[1]}]") for protocol in PROTOCOLS]
+    backend = publish(lab2, site, new_network("--ipv6"), published=published)
+    expect(backend, far, SECOND, CLIENT)
+    assert set(answers(wires.lan_namespace(lab2.id), FIRST)) == {"ConnectionRefusedError"}
+
+
+@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("hook", ["prerouting", "forward"])
+def test_a_strict_reverse_path_filter_passes_forwarded_clients(lab2, site, new_network, undo, hook, kind):
+    backend = publish(lab2, site, new_network("--ipv6", *KINDS[kind]))
+    for host in lab2.hosts:
+        firewall(host, hook, f"{DISCOVERY}; fib saddr . mark . iif oif missing drop")
+    for _ in br_netfilter_modes(lab2):
+        expect(backend, wires.lan_namespace(lab2.id), FIRST, LAN)
+
+
+def test_the_routes_back_to_clients_are_restored_and_end_with_the_published_port(lab2, site, new_network):
+    def rules():
+        return lab2.hosts[1].run("sh", "-c", "ip rule; ip -6 rule").stdout.count("fwmark")
+
+    network = new_network("--ipv6")
+    publish(lab2, site, network)
+    wait_for("the rules", NOTICED_S, lambda: rules() == 2)
+    sh(lab2.hosts[1].ns, "ip rule delete priority 53 fwmark $(ip rule | grep -o '0x8[^ ]*')")
+    wait_for("the deleted rule", NOTICED_S, lambda: rules() == 2)
+    lab2.hosts[0].json("service", "update", f"{network}/web", "--no-publish")
+    wait_for("the rules to be deleted", NOTICED_S, lambda: rules() == 0)
+    assert "default dev mo" not in lab2.hosts[1].run("ip", "route", "show", "table", "all").stdout
+
+
+@pytest.mark.remedy("port-blocked")
+def test_the_kernels_strict_filter_on_a_second_uplink_is_reported(lab2, site, new_network, far, undo):
+    backend = publish(lab2, site, new_network("--ipv6"))
+    sh(lab2.hosts[0].ns, "sysctl -qw net.ipv4.conf.eth1.rp_filter=0")
+    assert ask(far, SECOND[0], 8080, seconds=SILENCE_S) == "TimeoutError"
+    follow_advice(lab2.hosts[0], "(rp_filter) blocks published port 8080/tcp of service web on eth1")
+    expect(backend, far, SECOND, CLIENT)
+
+
+@pytest.mark.remedy("port-blocked")
+def test_the_operators_own_rules_are_reported(lab2, site, new_network, far, undo):
+    entry, private = lab2.hosts
+    backend = publish(lab2, site, new_network("--ipv6"))
+    firewall(entry, "prerouting", f"{DISCOVERY}; fib saddr . iif oif missing drop", priority=0)
+    firewall(entry, "forward", "udp dport 8000 drop")
+    firewall(private, "output", 'oifname "mo*" meta l4proto tcp drop')
+    sh(private.ns, "ip6tables-nft -t raw -A PREROUTING -p tcp -m rpfilter --invert -j DROP")
+    assert set(answers(far, SECOND, seconds=SILENCE_S)) == {"TimeoutError"}
+    follow_advice(entry, "my_forward blocks published port 8080/udp of service web", "my_prerouting blocks")
+    follow_advice(
+        private, "ip6 raw PREROUTING blocks the clients that other hosts forward", "my_output blocks"
+    )
+    expect(backend, far, SECOND, CLIENT)
+
+
+def test_a_half_closed_connection_gets_its_late_answer(lab2, site, new_network, attach, undo):
+    network, lan = new_network("--ipv6"), wires.lan_namespace(lab2.id)
+    for host in lab2.hosts:
+        setting = "net.netfilter.nf_conntrack_tcp_timeout_close_wait"
+        sh(host.ns, f"sysctl -qw {setting}=1")
+        undo.callback(sh, host.ns, f"sysctl -qw {setting}=60")
+    backend = attach(lab2.hosts[1], network, "--label", "app=web", "--publish", "8081:8000")
+    caller, service = attach(lab2.hosts[0], network), site.create(network, published=PUBLISHED)
+    listener = undo.enter_context(socket_in(backend.ns, "::"))
+    listener.bind(("::", 8000))
+    listener.listen(16)
+    listener.settimeout(ANSWER_S)
+    calls = [(caller.ns, ip, 80) for ip in service["ips"]] + [(lan, ip, 8080) for ip in FIRST]
+    calls += [(lan, wires.address(2, version), 8081) for version in (4, 6)]
+    pairs = {}
+    for call in calls:
+        client = undo.enter_context(connect(*call))
+        pairs[call] = client, undo.enter_context(listener.accept()[0])
+        client.shutdown(socket.SHUT_WR)
+
+    # The host's own connections keep the host's timeout, so this later one shows when that has passed.
+    own = undo.enter_context(socket_in(lan, LAN[0]))
+    own.bind((LAN[0], 8099))
+    own.listen()
+    undo.enter_context(connect(lab2.hosts[0].ns, LAN[0], 8099)).shutdown(socket.SHUT_WR)
+    tracked = ("cat", "/proc/net/nf_conntrack")
+    wait_for(
+        "conntrack to forget it", NOTICED_S, lambda: "dport=8099 " not in lab2.hosts[0].run(*tracked).stdout
+    )
+    for call, (client, server) in pairs.items():
+        server.sendall(b"done")
+        assert client.recv(9) == b"done", call
