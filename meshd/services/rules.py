@@ -168,7 +168,7 @@ meta l4proto . ct original proto-dst @m_portsV goto m_called_port
 
 _PUBLISHED = """\
 	chain m_requests {
-		type filter hook prerouting priority raw; policy accept;
+		type filter hook prerouting priority raw - 1; policy accept;
 		iifname "BRIDGES*" ct original zone set ether saddr map @m_zonesV \
 meta mark set iifname map @m_returnsV
 	}

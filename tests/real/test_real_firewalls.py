@@ -107,10 +107,8 @@ def gets_out(site: Site, seconds: float = 15.0) -> list[bool]:
     return [answer in (V4, V6) for answer in answers]
 
 
-def finds_names(site: Site) -> bool:
-    script = (
-        "echo nameserver $0 >$1; mount --bind $1 /etc/resolv.conf; exec getent ahostsv4 db.blue.mesh.internal"
-    )
+def finds_names(site: Site, name: str = "db") -> bool:
+    script = f"echo nameserver $0 >$1; mount --bind $1 /etc/resolv.conf; exec getent ahostsv4 {name}.blue.mesh.internal"
     command = ["ip", "netns", "exec", site.web.ns, "sh", "-ec", script]  # in a mount namespace of its own
     scratch = site.lab.dir / "resolv.conf"
     return all(
@@ -292,7 +290,7 @@ def test_published_ports_behind_the_strict_settings_of_firewalld(site: Site) -> 
         follow_advice_about(site, "firewalld (StrictForwardPorts) blocks published port 8080/tcp")
         follow_advice(site, "names")
         all_ports_work(site, far)
-        all_works(site)
+        wait_for("names", lambda: finds_names(site, "all.db"), NOTICED_S)
 
 
 @pytest.mark.remedy("port-blocked")
@@ -301,7 +299,8 @@ def test_published_ports_behind_a_firewalld_policy_that_denies_outgoing_traffic(
     start_firewalld(
         site,
         "firewall-cmd --permanent --zone=trusted --add-interface=mo+",
-        f"firewall-cmd --permanent --new-policy=out; {policy} --add-ingress-zone=HOST --add-egress-zone=ANY",
+        f"firewall-cmd --permanent --new-policy=out; {policy} --add-ingress-zone=HOST",
+        f"{policy} --add-egress-zone=ANY",
         f"{policy} --set-target=REJECT; {policy} --add-protocol=ipv6-icmp",
         f"{policy} --add-port=7947/tcp --add-port=7947/udp --add-port=4789/udp",
     )

@@ -15,7 +15,9 @@ FIREWALLD_TO_BRIDGES = " && ".join(
     f"firewall-cmd --permanent {options}"
     for options in (
         "--new-policy=meshd",
-        "--policy=meshd --add-ingress-zone=HOST --add-egress-zone=trusted --set-priority=-32000",
+        "--policy=meshd --add-ingress-zone=HOST",
+        "--policy=meshd --add-egress-zone=trusted",
+        "--policy=meshd --set-priority=-32000",
         "--policy=meshd --set-target=ACCEPT",
     )
 )

@@ -9,6 +9,7 @@ from meshd.kernel.host.uplinks import Uplink
 from meshd.plan.host.verdicts import Packet
 from meshd.state.addresses.layout import Prefix
 
+CLIENT_PORT = 49152  # stands for a client's source port
 DSTNAT = -100  # the priority at which DNAT happens
 FIREWALLD_PREROUTING = 10  # the priority that the table ``uplinks`` takes care of (rules.py)
 
@@ -92,7 +93,8 @@ def probes(flow: Flow, uplinks: Sequence[Uplink]) -> Iterator[Probe]:
         case Way.FORWARDED:
             forwarded = _arriving(request, flow.bridge, strict=False)
             yield from (Probe(hook, [forwarded]) for hook in ("prerouting", "forward"))
-            yield Probe("output", [{**packet, "ct state": "untracked"}])
+            to_client = dict.fromkeys((f"{flow.protocol} dport", "th dport"), CLIENT_PORT)
+            yield Probe("output", [{**packet, **to_client, "ct state": "untracked"}])
         case Way.CHECKED:
             yield Probe("output", [request])
 

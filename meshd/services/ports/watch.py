@@ -14,6 +14,7 @@ from meshd.services.elements import family
 from meshd.services.ports import blocked
 from meshd.services.ports.flows import Flow, Way
 from meshd.services.ports.rules import Tables
+from meshd.services.spec import check_port
 from meshd.services.table import ServiceId, ServiceTable
 from meshd.state.store import Change
 
@@ -91,8 +92,10 @@ class PortWatch:
             if cluster.networks[service.network].driver == "overlay" and len(cluster.hosts) > 1:
                 yield from _of_service(service, Way.FORWARDED)
             if service.check:
-                bridge = names.bridge(service.network)
-                yield Flow(Way.CHECKED, f"service {service.name}", bridge, family(service.ips[0]), "tcp")
+                owner, bridge = f"service {service.name}", names.bridge(service.network)
+                yield Flow(
+                    Way.CHECKED, owner, bridge, family(service.ips[0]), "tcp", target=check_port(service) or 0
+                )
 
 
 def _of_endpoint(endpoint: Endpoint) -> Iterator[Flow]:

@@ -18,6 +18,7 @@ from meshd.plan.firewall import render
 from meshd.plan.rulesets import Ruleset
 from meshd.policy import chains
 from meshd.services import rules
+from meshd.services.ports.rules import Tables
 from tests.support import nfts
 
 TEXT = render(gossip_port=7947, vxlan_port=4789)
@@ -28,7 +29,7 @@ RULESETS = (
     rules.published(),
     Redirect(),
     frames.ruleset(),
-    Guard(999),
+    Guard(999), *Tables().rulesets,
     clamp.ruleset(),
 )
 RELEASES = (nfts.INSTALLED, *nfts.NEWER)

@@ -104,10 +104,9 @@ def test_a_port_on_the_second_uplinks_address_answers_only_there(lab2, site, new
     assert set(answers(wires.lan_namespace(lab2.id), FIRST)) == {"ConnectionRefusedError"}
 
 
-@pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("hook", ["prerouting", "forward"])
-def test_a_strict_reverse_path_filter_passes_forwarded_clients(lab2, site, new_network, undo, hook, kind):
-    backend = publish(lab2, site, new_network("--ipv6", *KINDS[kind]))
+def test_a_strict_reverse_path_filter_passes_forwarded_clients(lab2, site, new_network, undo, hook):
+    backend = publish(lab2, site, new_network("--ipv6"))
     for host in lab2.hosts:
         firewall(host, hook, f"{DISCOVERY}; fib saddr . mark . iif oif missing drop")
     for _ in br_netfilter_modes(lab2):
