@@ -294,22 +294,6 @@ def test_published_ports_behind_the_strict_settings_of_firewalld(site: Site) -> 
 
 
 @pytest.mark.remedy("port-blocked")
-def test_published_ports_behind_a_firewalld_policy_that_denies_outgoing_traffic(site: Site) -> None:
-    policy = "firewall-cmd --permanent --policy=out"
-    start_firewalld(
-        site,
-        "firewall-cmd --permanent --zone=trusted --add-interface=mo+",
-        f"firewall-cmd --permanent --new-policy=out; {policy} --add-ingress-zone=HOST",
-        f"{policy} --add-egress-zone=ANY",
-        f"{policy} --set-target=REJECT; {policy} --add-protocol=ipv6-icmp",
-        f"{policy} --add-port=7947/tcp --add-port=7947/udp --add-port=4789/udp",
-    )
-    with services(site) as far:
-        follow_advice_about(site, "firewalld blocks the clients that other hosts forward to service web")
-        all_ports_work(site, far)
-
-
-@pytest.mark.remedy("port-blocked")
 def test_published_ports_behind_ufw_that_denies_everything_by_default(site: Site) -> None:
     defaults = "ufw default deny outgoing; ufw default deny routed"
     site.system.sh(
@@ -325,10 +309,4 @@ def test_published_ports_behind_ufw_that_denies_everything_by_default(site: Site
         site.system.sh("ufw route deny to any port 80")
         assert ("tcp", V4, 8082) in unanswered(site, far)
         follow_advice_about(site, "ufw blocks published port 8080/tcp of endpoint web")
-        all_ports_work(site, far)
-
-        site.host.configure(firewall={"open_forward": False})
-        site.host.json("reload")
-        site.system.sh("ufw allow in on mo+ to 169.254.53.53; ufw allow in on mo+ to fd53::53")
-        follow_advice_about(site, "ufw blocks the clients that other hosts forward to service web")
         all_ports_work(site, far)

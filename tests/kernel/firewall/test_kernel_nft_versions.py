@@ -29,7 +29,8 @@ RULESETS = (
     rules.published(),
     Redirect(),
     frames.ruleset(),
-    Guard(999), *Tables().rulesets,
+    Guard(999),
+    *Tables().rulesets,
     clamp.ruleset(),
 )
 RELEASES = (nfts.INSTALLED, *nfts.NEWER)

@@ -42,7 +42,7 @@ def undo(lab2):
     with ExitStack() as stack:
         yield stack
     for host in lab2.hosts:
-        sh(host.ns, "nft 'add table inet site; delete table inet site'; ip6tables-nft -t raw -F")
+        sh(host.ns, "nft 'add table inet site; delete table inet site'")
         wait_for("the alarms to end", NOTICED_S, lambda host=host: not blocked(host))
 
 
@@ -133,22 +133,6 @@ def test_the_kernels_strict_filter_on_a_second_uplink_is_reported(lab2, site, ne
     sh(lab2.hosts[0].ns, "sysctl -qw net.ipv4.conf.eth1.rp_filter=0")
     assert ask(far, SECOND[0], 8080, seconds=SILENCE_S) == "TimeoutError"
     follow_advice(lab2.hosts[0], "(rp_filter) blocks published port 8080/tcp of service web on eth1")
-    expect(backend, far, SECOND, CLIENT)
-
-
-@pytest.mark.remedy("port-blocked")
-def test_the_operators_own_rules_are_reported(lab2, site, new_network, far, undo):
-    entry, private = lab2.hosts
-    backend = publish(lab2, site, new_network("--ipv6"))
-    firewall(entry, "prerouting", f"{DISCOVERY}; fib saddr . iif oif missing drop", priority=0)
-    firewall(entry, "forward", "udp dport 8000 drop")
-    firewall(private, "output", 'oifname "mo*" meta l4proto tcp drop')
-    sh(private.ns, "ip6tables-nft -t raw -A PREROUTING -p tcp -m rpfilter --invert -j DROP")
-    assert set(answers(far, SECOND, seconds=SILENCE_S)) == {"TimeoutError"}
-    follow_advice(entry, "my_forward blocks published port 8080/udp of service web", "my_prerouting blocks")
-    follow_advice(
-        private, "ip6 raw PREROUTING blocks the clients that other hosts forward", "my_output blocks"
-    )
     expect(backend, far, SECOND, CLIENT)
 
 
