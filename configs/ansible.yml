@@ -1,7 +1,7 @@
 # Installs meshd on the hosts of the inventory group "meshd", forms one cluster, and upgrades it one host at a time.
 # A second run changes nothing. See docs/fleet.md.
 #
-#   ansible-playbook -i inventory.ini ansible.yml -e meshd_package=/path/to/meshd_0.1.0_amd64.deb
+#   ansible-playbook -i inventory.ini ansible.yml -e meshd_package=/path/to/meshd_VERSION_amd64.deb
 #
 # Variables:
 #   meshd_package             the Debian package, on the control machine (required)

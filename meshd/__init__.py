@@ -1,3 +1,3 @@
 """meshd: a gossip-based, multi-host container network daemon."""
 
-__version__ = "0.1.0"
+__version__ = "0.2.0"

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     Record = tuple[bytes, bytes]
 
 SOCKET = "/run/meshd/cni.sock"
-__version__ = "0.1.0"  # must equal meshctl.__version__, which this script cannot import
+__version__ = "0.2.0"  # must equal meshctl.__version__, which this script cannot import
 VERSIONS = ("0.1.0", "0.2.0", "0.3.0", "0.3.1", "0.4.0", "1.0.0", "1.1.0")
 PROTOCOL = b"1"  # version of the record format in meshd/cni/records.py
 INPUT_MAX_BYTES = 4 << 20  # the largest request is CNI's GC, which takes 2 MB for 10,000 containers

@@ -10,7 +10,7 @@ from collections.abc import Callable
 
 STEP = re.compile(r"(?m)^    (host\d)# (.*)\n((?:    (?!host\d# ).*\n)*)")
 FILE = re.compile(r"Save ([^`]*)`(/\S+)`(?:.+\n)+\n((?:    .*\n|\n(?=    ))+)")
-VARYING = re.compile(r"\b(10(\.\d+){3}(/\d+)?|[0-9a-f]{8,}|[\d.]+ ?m?s|\d+\.\d+)\b")
+VARYING = re.compile(r"\b(10(\.\d+){3}(/\d+)?|[0-9a-f]{8,}|[\d.]+ ?m?s|0\.\d+\.\d+|\d+\.\d+)\b")
 HOSTS = ("host1", "host2", "host3")
 SETTLE_S = 90
 

@@ -38,7 +38,7 @@ MEMBERS = Listing(
     Column("STATE", "state"),
     Column("RTT", lambda member: measure(member.get("rtt_ms"), "ms"), wide=True),
     Column("SEEN", lambda member: measure(member.get("last_seen_s"), "s"), wide=True),
-    Column("VERSION", "version", wide=True),
+    Column("VERSION", "version"),
     Column("NOTES", _notes),
 )
 

@@ -5,7 +5,7 @@ import json
 
 import pytest
 
-from meshd import errors
+from meshd import __version__, errors
 from meshd.api.dispatch import Api, find_route
 from meshd.api.routes import ROUTES
 from meshd.endpoints.detach import detach
@@ -381,7 +381,7 @@ async def test_diff_events_token_version_and_health():
         "seeds": ["192.0.2.1:7947", "192.0.2.2:7947"], "key": f"3f2a:{'cnJy' * 10}cnI=",
         "former": [], "v6": [], "operator": "", "secret": (b"s" * 32).hex(),
     }  # fmt: skip
-    assert (await site.ask("GET", "/v1/version"))[1] == {"version": "0.1.0"}
+    assert (await site.ask("GET", "/v1/version"))[1] == {"version": __version__}
     assert await site.ask("GET", "/healthz") == (200, {"ready": True})
     site.cluster.ready = False
     assert await site.ask("GET", "/healthz") == (503, {"ready": False})

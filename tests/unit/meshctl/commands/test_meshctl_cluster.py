@@ -35,9 +35,9 @@ def test_json_is_the_daemon_s_document_in_one_line(daemon, meshctl, command, pat
 def test_members_are_a_table_with_what_is_unusual_in_notes(daemon, meshctl):
     daemon.answers["GET /v1/members"] = (200, [HOST1, HOST2])
     assert meshctl("members").stdout.splitlines() == [
-        "NAME   ADDRESS             STATE    NOTES",
-        "host1  192.0.2.1:7947      alive    self",
-        "host2  [2001:db8::2]:7947  suspect  degraded,restarting",
+        "NAME   ADDRESS             STATE    VERSION  NOTES",
+        "host1  192.0.2.1:7947      alive    0.1.0    self",
+        "host2  [2001:db8::2]:7947  suspect  0.1.0    degraded,restarting",
     ]
     assert meshctl("members", "-o", "wide").stdout.splitlines()[::2] == [
         "NAME   ID                                ADDRESS             STATE    RTT     SEEN   VERSION  NOTES",

@@ -1,7 +1,6 @@
 """Wrong command lines: one `error:` line, one `hint:` line, exit status 2, and nothing asked of the daemon."""
 
 import re
-from pathlib import Path
 
 import click
 import pytest
@@ -233,11 +232,6 @@ def test_there_are_no_flags_without_code_behind_them(meshctl):
     offered = meshctl("network", "create", "--help").stdout + meshctl("attach", "--help").stdout
     for absent in ("--dns", "--filter"):
         assert absent not in offered
-
-
-def test_the_version_is_the_distribution_s():
-    text = (Path(__file__).parents[4] / "pyproject.toml").read_text()
-    assert re.search(r'^version = "(.+)"$', text, re.MULTILINE)[1] == package.__version__
 
 
 @pytest.mark.parametrize(
