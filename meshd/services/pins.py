@@ -3,6 +3,9 @@
 Each kernel pins the callers that it has seen (poolrules.py). A host without a pin gives a caller the backend
 of its slot, which is the same on all hosts. But an added backend takes over slots, and the pins in those
 slots are then *displaced*. So a host sends its displaced pins to the others, with their remaining lifetime.
+
+Pins to a backend that stops being active are deleted. Otherwise they would count again when it returns, and
+pull back callers that have moved on another host.
 """
 
 import sys
@@ -79,10 +82,17 @@ class PinExchange:
         self._choices: dict[ServiceId, dict[int, Choices]] = {}  # by service, then by IP version
         self._changed: set[ServiceId] = set()
         self._received: Pins = {}
+        self._lost: set[tuple[int, int]] = set()  # IP version and number of backends whose pins are void
         self._wake = trio.Event()
         table.listeners.append(self._note)
 
     def _note(self, id_: ServiceId) -> None:
+        backends = self._table.backends(id_) if id_ in self._choices and id_ in self._table else []
+        for version, choices in self._choices.get(id_, {}).items():
+            active = {
+                pools.number_of(self._table[id_], each.id) for each in backends if each.address(version)
+            }
+            self._lost |= {(version, number) for number in choices.members.keys() - active}
         if id_ in self._choices or self._is_shared(id_):
             self._changed.add(id_)
             self._wake.set()
@@ -100,7 +110,7 @@ class PinExchange:
             self._wake.set()
 
     async def run(self) -> None:
-        """Exchange pins after a backend has become active, and every RESENT_S."""
+        """Exchange pins after the active backends have changed, and every RESENT_S."""
         due = trio.current_time() + RESENT_S
         while True:
             with trio.move_on_at(due):
@@ -108,7 +118,8 @@ class PinExchange:
             await trio.sleep(BATCH_S)
             self._wake = trio.Event()
             received, self._received = self._received, {}
-            sends = self._follow_backends() or trio.current_time() >= due
+            lost, self._lost = self._lost, set()
+            sends = self._follow_backends() or bool(lost) or trio.current_time() >= due
             known = {
                 (version, number): choices
                 for each in self._choices.values()
@@ -116,6 +127,8 @@ class PinExchange:
                 for number in choices.members
             }
             try:
+                if lost:
+                    await self._delete(lost)
                 if known and received:
                     await self._adopt(received, known)
                 if known and sends:
@@ -138,6 +151,16 @@ class PinExchange:
                 for version, after in self._choices[id_].items():
                     grown |= version not in before or bool(after.members.keys() - before[version].members)
         return grown
+
+    async def _delete(self, lost: set[tuple[int, int]]) -> None:
+        reconciler = self._cluster.reconciler
+        await reconciler.settled()
+        for _ in range(TRIES):
+            void = [pin for pin in (await self._read()).values() if (pin.version, pin.backend) in lost]
+            parts = (self._elements(void[at : at + PINS_AT_ONCE]) for at in range(0, len(void), PINS_AT_ONCE))
+            deleted = [await reconciler.relearn(self._rules, each, {}) for each in parts]
+            if all(deleted):
+                return
 
     async def _send(self, known: Known) -> None:
         cluster = self._cluster

@@ -34,13 +34,14 @@ def choices(service: Service, backends: Iterable[Backend], version: int) -> Choi
     All hosts choose the same backend, and when a backend is added or removed, only its slots change.
     """
     active = {each.id: ip for each in backends if (ip := each.address(version))}
-    numbers = [_number(service, id_) for id_ in active]
+    numbers = [number_of(service, id_) for id_ in active]
     scores = (_SCORES.unpack(hashlib.shake_128(id_).digest(_SCORES.size)) for id_ in active)
     slots = [numbers[column.index(max(column))] for column in zip(*scores, strict=True)]
     return Choices(dict(zip(numbers, active.values(), strict=True)), slots)
 
 
-def _number(service: Service, endpoint: EndpointId) -> int:
+def number_of(service: Service, endpoint: EndpointId) -> int:
+    """Return the number by which pins refer to a backend. It is the same on all hosts."""
     digest = hashlib.blake2b(endpoint + service.name.encode(), digest_size=4).digest()
     return int.from_bytes(digest, "big") | _NUMBERED
 
