@@ -145,8 +145,8 @@ class Notices:
             if summary := self._summary(self._lost[id_]):
                 alarms[text_id(id_)] = REPLACED(summary, HINT, remedy=remedy, subject=text_id(id_))
         if (more := len(self._reported) - LISTED_MAX) > 0:
-            summary = f"further changes were replaced ({more})"
-            alarms[""] = REPLACED(summary, "to list them", remedy="journalctl -u meshd -g 'change replaced'")
+            summary = f"further changes were replaced ({more}), which the daemon's log lists"
+            alarms[""] = REPLACED(summary, HINT, remedy=remedy)
         for subject in self._subjects - alarms.keys():
             self._cluster.alarms.clear(REPLACED, subject)
         for alarm in alarms.values():

@@ -16,6 +16,7 @@ from types import SimpleNamespace
 import trio
 from msgspec.structs import replace
 
+from meshd import __version__
 from meshd.addresses.confirmations import Confirmations
 from meshd.endpoints.attach import attach as attach_checked
 from meshd.endpoints.propagation import Propagation
@@ -173,7 +174,7 @@ def _records(number, features):
         address,
         7947,
         me,
-        "0.1.0",
+        __version__,
         key=public_key(me * 2),
         signer=Signer(me * 2).public,
         features=features,

@@ -14,7 +14,7 @@ import meshd
 from meshcni import plugin
 
 ROOT = Path(__file__).parents[2]
-current = runpy.run_path(str(ROOT / "systemd/version.py"))["current"]
+current = runpy.run_path(str(ROOT / "systemd/version/number.py"))["current"]
 
 
 def git(root, *arguments):

@@ -154,7 +154,7 @@ async def test_members_have_the_contracts_fields():
     assert status == 200
     assert found[1] == {
         "id": other.me.hex(), "name": "host2", "address": "192.0.2.2", "port": 7947, "state": "alive",
-        "incarnation": 1, "self": False, "degraded": False, "restarting": False, "rtt_ms": 0.25, "version": "0.1.0",
+        "incarnation": 1, "self": False, "degraded": False, "restarting": False, "rtt_ms": 0.25, "version": __version__,
         "last_seen_s": 1.5,
         "path_mtu": None,
         "forgotten": False,

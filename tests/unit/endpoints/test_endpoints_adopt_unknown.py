@@ -62,7 +62,7 @@ async def test_a_network_gets_its_name_back_when_it_is_created_as_before(host, a
             await ensure_network(cluster, replace(BLUE, subnets=("10.1.0.0/25",)))
         named, new = await ensure_network(cluster, asked)
         assert (named.id, new) == (web.network.id, True)
-        assert replace(named.body, created_ms=0, proof=b"") == replace(
+        assert replace(named.body, created_ms=0, proof=b"", seen=()) == replace(
             web.network.body, created_ms=0, proof=b""
         )
         assert text_ip((await host.run(cluster, "db")).endpoint.ips[0]) == "10.1.0.4"

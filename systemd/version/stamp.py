@@ -1,4 +1,4 @@
-"""A hatchling build hook that writes the build's version (version.py) into the programs."""
+"""A hatchling build hook that writes the build's version (number.py) into the programs."""
 
 import re
 import tempfile
