@@ -12,10 +12,11 @@ import trio
 
 from meshd import shell
 from meshd.errors import Conflict
-from meshd.model import Isolation, Kind, NetworkId, Removed, text_id
+from meshd.model import HostId, Isolation, Kind, Network, NetworkId, Removed, text_id
 from meshd.runtime.tables import Tables
+from meshd.state.networks.encrypted import is_encrypted
 
-MERGE_WAIT_S = 8.0  # how long an attach waits for the merge of a twin that has additional isolations
+MERGE_WAIT_S = 8.0  # how long an attach waits for the merge of a twin that is stricter than its keeper
 POLL_S = 0.1
 
 
@@ -42,19 +43,33 @@ def heir(tables: Tables, network: NetworkId) -> NetworkId | None:
     return network if seen and network in tables.networks else None
 
 
+def owners(tables: Tables, network: NetworkId) -> set[HostId]:
+    """Return the members that were given addresses of a network. No other host can have endpoints on it."""
+    given = {host for host in tables.members if tables.grants.held_by(network, host)}
+    return (given | {tables.networks[network].creator}) & (tables.members.keys() - tables.gone())
+
+
+def lost_protection(twin: Network, keeper: Network) -> str:
+    """Return the protective setting that only the twin has: "internal", "encrypted" or ""."""
+    if twin.internal and not keeper.internal:
+        return "internal"
+    return "encrypted" if is_encrypted(twin) and not is_encrypted(keeper) else ""
+
+
 async def wait_for_isolations(tables: Tables, name: str) -> None:
-    """Wait until the network that a name refers to is isolated as strictly as its empty twins.
+    """Wait until the network that a name refers to is as strict as the empty twins that this host has used.
 
     A twin loses the name when its last container stops. That container must not start again on the keeper
-    without its isolation. Raises Conflict if the twin is not merged in time.
+    without its isolation or encryption. Raises Conflict if the twin is not merged in time.
     """
     deadline = trio.current_time() + MERGE_WAIT_S
     while name in tables.networks.shared_names and (twin := _stricter_twin(tables, name)):
         if trio.current_time() >= deadline:
-            shown = tables.networks.shown(twin)
+            shown, keeper = tables.networks.shown(twin), tables.networks.all_named(name)[0]
+            setting = lost_protection(tables.networks[twin], tables.networks[keeper])
+            lack = f"is not {setting}, unlike" if setting else "lacks isolations of"
             raise Conflict(
-                f"network {name} lacks isolations of {shown}, which was created with the same name; "
-                "nothing was attached",
+                f"network {name} {lack} {shown}, which was created with the same name; nothing was attached",
                 f"meshctl status says why the two are not merged; to discard {shown} and its policy: "
                 + shell.meshctl("network", "rm", text_id(twin)),
             )
@@ -69,4 +84,10 @@ def _stricter_twin(tables: Tables, name: str) -> NetworkId | None:
             if isinstance(item.body, Isolation) and item.body.network in closed and not item.body.audit:
                 closed[item.body.network].add((item.body.selector, item.body.egress))
     empty = (id_ for id_ in others if not tables.networks[id_].removing and not tables.has_containers(id_))
-    return next((id_ for id_ in empty if closed[id_] - closed[keeper]), None)
+    for twin in empty:
+        stricter = closed[twin] - closed[keeper] or lost_protection(
+            tables.networks[twin], tables.networks[keeper]
+        )
+        if stricter and (tables.me in owners(tables, twin) or tables.store.get(Kind.LOCAL_NETWORK, twin)):
+            return twin
+    return None

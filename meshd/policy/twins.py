@@ -2,13 +2,14 @@
 
 The result is as if all commands had been given for one network: the keeper gets the twin's rules,
 isolations, services and labels. Only the arbiter of the cluster-wide locks merges. It first syncs with the
-live hosts, because a twin may only look empty while its endpoints' records are on their way.
+hosts that own addresses of the twin, which may only look empty while endpoint records are on their way.
 
 A host that was unreachable may still bring policy or services of a merged twin, which are then copied too.
 """
 
 import ipaddress
 from collections.abc import Iterable, Iterator
+from typing import NamedTuple
 
 import msgspec
 import structlog
@@ -17,7 +18,7 @@ import trio
 from meshd import shell
 from meshd.alarms import Alarm, AlarmKind
 from meshd.errors import MeshdError, Unavailable
-from meshd.model import Address, HostId, Isolation, Item, Kind, Network, NetworkId, Rule, Service, text_id
+from meshd.model import Address, HostId, Item, Kind, Network, NetworkId, Rule, Service, text_id
 from meshd.networks import twins
 from meshd.networks.removal import remove_network
 from meshd.networks.twins import Pair
@@ -33,6 +34,7 @@ from meshd.runtime.clusterlock import ClusterLock
 from meshd.runtime.tables import Tables
 from meshd.services import manage, spec
 from meshd.services.table import ServiceTable, service_id
+from meshd.state import edits
 from meshd.state.networks.lan import asked_options
 from meshd.state.store import Change
 
@@ -42,6 +44,7 @@ log = structlog.get_logger("meshd.policy")
 # just created a twin can finish.
 ROUND_S = 2.0
 RETRY_ROUNDS = 4  # a failed merge is tried again after this many rounds
+RETRY_ROUNDS_MAX = 256  # each further failure doubles the pause, up to this many rounds
 PATIENT_ROUNDS = 10  # a twin that could be merged is reported only after this many rounds
 SYNC_S = 15.0
 SYNCS_AT_ONCE = 8
@@ -67,6 +70,12 @@ def obstacle(cluster: Cluster, pair: Pair) -> str:
         return "it is being removed, but still has endpoints"
     if cluster.has_containers(pair.twin):
         return "both have endpoints"
+    if setting := twins.lost_protection(twin, keeper):
+        return f"it is {setting}, and {keeper.name} is not"
+    if cluster.has_containers(pair.keeper) and _has_old_policy(cluster, pair):
+        return f"it has policy from an earlier version of meshd, which {keeper.name} lacks"
+    if _may_have_stopped_containers(cluster, pair):
+        return "it has other subnets, which stopped containers may still need"
     policy, table = cluster.part(Policies).of(pair.twin), cluster.part(ServiceTable)
     try:
         if policy.isolations or policy.rules:
@@ -80,7 +89,7 @@ def obstacle(cluster: Cluster, pair: Pair) -> str:
         return error.what.removesuffix("; nothing was changed")
     if prefix := next(_foreign_prefixes(policy.rules.values(), twin, keeper), None):
         return f"a rule names {prefix}, which is in a subnet that only one of them has"
-    if away := _owners(cluster, pair.twin).difference(cluster.alive()):
+    if away := twins.owners(cluster, pair.twin).difference(cluster.alive()):
         return f"it may have endpoints on {cluster.host_names(away)} (unreachable)"
     return ""
 
@@ -102,10 +111,27 @@ def _foreign_prefixes(rules: Iterable[Rule], one: Network, other: Network) -> It
                     yield end.value
 
 
-def _owners(tables: Tables, network: NetworkId) -> set[HostId]:
-    """Return the members that were given addresses of a network. No other host can have endpoints on it."""
-    given = {host for host in tables.members if tables.grants.held_by(network, host)}
-    return (given | {tables.networks[network].creator}) & (tables.members.keys() - tables.gone())
+def _has_old_policy(tables: Tables, pair: Pair) -> bool:
+    """Return whether a twin has rules or isolations from an earlier version of meshd that its keeper lacks.
+
+    Earlier versions never merged, so such a twin may be long forgotten.
+    """
+    for item in (*tables.store.live(Kind.RULE), *tables.store.live(Kind.ISOLATION)):
+        body = item.body
+        if isinstance(body, records.Entry) and body.network == pair.twin and not edits.is_listing(item):
+            id_ = records.id_of(msgspec.structs.replace(body, network=pair.keeper))
+            if (there := tables.store.get(item.kind, id_)) is None or there.dead:
+                return True
+    return False
+
+
+def _may_have_stopped_containers(tables: Tables, pair: Pair) -> bool:
+    """Return whether a twin has had endpoints, and has a subnet that its keeper lacks.
+
+    A Docker network is bound to its subnets, and only its own host knows of it (docker/binding.py).
+    """
+    twin, keeper = ({(each.cidr, each.gateway) for each in tables.networks[id_].subnets} for id_ in pair)
+    return bool(twin - keeper and tables.usage.of(pair.twin).released)
 
 
 def _alarm(tables: Tables, pair: Pair, why: str) -> Alarm:
@@ -121,13 +147,21 @@ def _alarm(tables: Tables, pair: Pair, why: str) -> Alarm:
     return TWINS(summary, hint, remedy=remedy, subject=text_id(pair.twin))
 
 
+class _Failure(NamedTuple):
+    """This host's last failed attempt to merge a twin."""
+
+    why: str = ""
+    pause: int = 0  # the number of rounds between that attempt and the next
+    due: int = 0  # the twin's age, in rounds, at the next attempt
+
+
 class Merger:
     """Merges and reports twins. There is one per daemon."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
         self._rounds: dict[NetworkId, int] = {}  # for each twin, the number of rounds since it appeared
-        self._errors: dict[NetworkId, str] = {}  # why this host's last attempt to merge a twin failed
+        self._failures: dict[NetworkId, _Failure] = {}
         self._pause = 0  # the number of rounds before the next attempt
         self._late = True  # a merged twin may have records that its heir lacks
         self._wake = trio.Event()
@@ -166,15 +200,15 @@ class Merger:
         self._report()
 
     async def _work(self) -> bool:
-        """Merge twins and copy late records. Return False if some of that must be tried again."""
-        cluster, self._errors = self._cluster, {}
-        ready = [pair for pair in twins.pairs(cluster) if not obstacle(cluster, pair)]
-        synced = await _sync(cluster) if ready else set()
+        """Merge twins and copy late records. Return False if late records remain to be copied."""
+        cluster = self._cluster
+        ready = [pair for pair in twins.pairs(cluster) if self._due(pair) and not obstacle(cluster, pair)]
+        synced = await _sync(cluster, {host for pair in ready for host in twins.owners(cluster, pair.twin)})
         for pair in ready:
             try:
                 await _merge(cluster, pair, synced)
             except MeshdError as error:
-                self._errors[pair.twin] = error.what.removesuffix("; nothing was changed")
+                self._back_off(pair.twin, error.what.removesuffix("; nothing was changed"))
         late, self._late = self._late, False
         for pair in {*_late_records(cluster)} if late else ():
             try:
@@ -182,21 +216,30 @@ class Merger:
             except MeshdError as error:
                 self._late = True
                 log.warning("a merged network's records were not copied", error=error.what, seldom=True)
-        return not (self._errors or self._late)
+        return not self._late
+
+    def _due(self, pair: Pair) -> bool:
+        return self._rounds.get(pair.twin, 0) >= self._failures.get(pair.twin, _Failure()).due
+
+    def _back_off(self, twin: NetworkId, why: str) -> None:
+        pause = min(2 * self._failures.get(twin, _Failure()).pause or RETRY_ROUNDS, RETRY_ROUNDS_MAX)
+        self._failures[twin] = _Failure(why, pause, self._rounds.get(twin, 0) + pause)
 
     def _report(self) -> None:
         cluster, found = self._cluster, [*twins.pairs(self._cluster)]
         before, self._rounds = self._rounds, {pair.twin: self._rounds.get(pair.twin, 0) + 1 for pair in found}
+        self._failures = {twin: each for twin, each in self._failures.items() if twin in self._rounds}
         for twin in before.keys() - self._rounds.keys():
             cluster.alarms.clear(TWINS, text_id(twin))
         for pair in found:
             why = obstacle(cluster, pair)
             if why or self._rounds[pair.twin] > PATIENT_ROUNDS:
-                cluster.alarms.report(_alarm(cluster, pair, why or self._errors.get(pair.twin, "")))
+                failure = self._failures.get(pair.twin, _Failure())
+                cluster.alarms.report(_alarm(cluster, pair, why or failure.why))
 
 
-async def _sync(cluster: Cluster) -> set[HostId]:
-    """Sync with all live hosts. Return those whose records this host now has, including itself."""
+async def _sync(cluster: Cluster, hosts: set[HostId]) -> set[HostId]:
+    """Sync with the live ``hosts``. Return those whose records this host now has, including itself."""
     synced, limiter = {cluster.me}, trio.CapacityLimiter(SYNCS_AT_ONCE)
 
     async def sync(host: HostId, address: Address) -> None:
@@ -206,7 +249,7 @@ async def _sync(cluster: Cluster) -> set[HostId]:
                     synced.add(host)
 
     async with trio.open_nursery() as nursery:
-        for host in {*cluster.alive()} - synced:
+        for host in hosts.intersection(cluster.alive()) - synced:
             nursery.start_soon(sync, host, cluster.members[host].address)
     return synced
 
@@ -219,7 +262,7 @@ async def _merge(cluster: Cluster, pair: Pair, synced: set[HostId]) -> None:
 
     if not possible():
         return
-    if silent := _owners(cluster, pair.twin) - synced:
+    if silent := twins.owners(cluster, pair.twin) - synced:
         raise Unavailable(f"it may have endpoints on {cluster.host_names(silent)} (no answer over TCP)")
     twin, keeper = (cluster.networks[id_] for id_ in pair)
     if _copies(cluster, pair, Kind.ISOLATION):
@@ -258,17 +301,17 @@ async def _copy(cluster: Cluster, pair: Pair) -> None:
 def _copies(cluster: Cluster, pair: Pair, kind: Kind) -> list[Item]:
     """Build the records that give the keeper the twin's rules or isolations, where those are newer.
 
-    A copy keeps its version, so it never revives an entry that was later removed from the keeper. Removed
-    rules are copied too, but removed isolations are not: a merge never lifts an isolation.
+    A copy keeps its version, so it never revives an entry that was later removed from the keeper. Tombstones
+    are not copied: a merge never removes a rule or an isolation from the keeper.
     """
     copies = []
-    for item in cluster.store.all(kind):
+    for item in cluster.store.live(kind):
         body = item.body
         if not isinstance(body, records.Entry) or body.network != pair.twin:
             continue
         body = msgspec.structs.replace(body, network=pair.keeper, proof=b"")
         copy = msgspec.structs.replace(item, id=records.id_of(body), body=body)
-        if cluster.store.newer(copy) and not (item.dead and isinstance(body, Isolation)):
+        if cluster.store.newer(copy):
             # Sign on behalf of the writer, so that the copy is withdrawn if that host was expelled.
             copies.append(cluster.node.authority.vouch(copy))
     return copies

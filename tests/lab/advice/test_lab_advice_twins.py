@@ -55,8 +55,11 @@ def test_the_containers_of_a_twin_are_moved(operator):
         operator, *[lambda host: operator.attach(host, f"on-{host.name}", network="shop")] * 2
     )
     listed = run(two, printed(two, "both have endpoints; .* so move those of .* to list them: (meshctl .*)"))
+    subnets = {str(each["subnets"]) for each in two.get("networks") if each["name"].startswith("shop")}
     stays, moves = sorted(containers, key=lambda each: each.name in listed)
     flows(reattach(moves, network="shop"), stays)
+    if len(subnets) > 1:
+        run(two, printed(two, "stopped containers may still need.* then remove shop~.{4}: (meshctl .*)"))
     for host in (one, two):
         ends(host)
         assert shops(host) == ["shop"]

@@ -2,11 +2,14 @@
 
 import pytest
 import trio
+from msgspec.structs import replace
 
+from meshd.endpoints.detach import detach
 from meshd.errors import Conflict
-from meshd.model import Kind
+from meshd.model import Isolation, Kind
 from meshd.networks.networks import create_network
 from meshd.networks.removal import keep_if_in_use, remove_network
+from meshd.policy import records
 from meshd.policy.apply import routes
 from meshd.policy.editor import Editor
 from meshd.policy.records import Policies
@@ -15,6 +18,7 @@ from meshd.runtime.clusterlock import ClusterLock
 from meshd.services import manage
 from meshd.services.spec import ServiceRequest
 from meshd.services.table import ServiceTable
+from meshd.state import edits
 from meshd.state.networks.request import NetworkRequest
 from tests.support.attaching import ask
 from tests.support.world import World, attach
@@ -150,11 +154,84 @@ async def test_what_is_removed_after_a_merge_stays_removed(autojump_clock):
 
 async def test_settings_that_a_merge_drops_are_announced(autojump_clock):
     world = World(2)
-    one, two = await split(world, internal=True)
+    one, two = await split(world, broadcast=True)
     await run(one)
     await settle(world)
     (event,) = [each for each in two.events.kept() if each["kind"] == "conflict"]
-    assert event["text"].endswith("was merged into the other, which differs in: internal")
+    assert event["text"].endswith("was merged into the other, which differs in: broadcast")
+
+
+@pytest.mark.parametrize("setting", ["internal", "encrypted"])
+async def test_a_protected_twin_is_not_merged_and_refuses_attaches_only_on_its_hosts(setting, autojump_clock):
+    world = World(2)
+    one, two = await split(world)
+    await run(one)
+    item = two.store.get(Kind.NETWORK, LOW)
+    change = {"internal": True} if setting == "internal" else {"options": {"encrypted": "yes"}}
+    version = edits.update(item, two.me, 0)
+    await two.commit([replace(item, version=version, body=replace(item.body, proof=b"", **change))])
+    await settle(world)
+    assert f"it is {setting}, and shop is not" in alarms(one)[0]
+    with pytest.raises(Conflict, match=f"network shop is not {setting}, unlike shop~0101"):
+        await run(two)
+    await run(one, name="other")
+    assert len([*one.endpoints.on(HIGH)]) == 2
+
+
+async def test_a_rule_that_was_removed_from_the_twin_stays_on_the_keeper(autojump_clock):
+    world = World(2)
+    one, two = await split(world)
+    await run(one)
+    for host in (one, two):
+        await host.part(Editor).allow("shop", "app", "db", ())
+    await trio.sleep(1)
+    (rule,) = two.store.live(Kind.RULE)
+    await two.commit([records.ended(rule, two.me, now_ms=two.wall_ms())])
+    await settle(world)
+    assert ([*one.networks], contents(one, HIGH)[1]) == ([HIGH], ["app db"])
+
+
+async def test_policy_from_an_earlier_version_is_not_merged_into_a_network_in_use(autojump_clock):
+    world = World(2)
+    one, two = await split(world)
+    await run(one)
+    await two.commit([edits.bare(records.written(Isolation(LOW, "*"), None, two.me, local=False))])
+    await settle(world)
+    assert "policy from an earlier version" in alarms(one)[0]
+    assert contents(one, HIGH) == ([], [], {})
+    await isolate(one)
+    await settle(world)
+    assert [*one.networks] == [HIGH]
+
+
+async def test_a_twin_with_other_subnets_stays_after_its_last_container_stops(autojump_clock):
+    world = World(2)
+    one, two = await split(world)
+    await run(one)
+    await run(two)
+    await detach(two, *two.endpoints.on(LOW))
+    await settle(world)
+    for host in (one, two):
+        assert "stopped containers may still need" in alarms(host)[0]
+
+
+async def test_a_failing_merge_syncs_only_with_the_twins_hosts_and_backs_off(autojump_clock, monkeypatch):
+    world = World(3)
+    arbiter = world.named(world.hosts[0].part(ClusterLock).arbiter())
+    world.hosts.sort(key=lambda host: host is not arbiter)
+    one, two = await split(world, LOW, HIGH)
+    world.heal()
+    asked = []
+
+    async def exchange(host, address):
+        asked.append((number, host))
+        return False
+
+    monkeypatch.setattr(one.streams, "exchange", exchange)
+    for number in range(30):  # noqa: B007
+        await one.part(Merger).round()
+    assert asked == [(each, two.me) for each in (0, 4, 12, 28)]
+    assert "no answer over TCP" in alarms(one)[0]
 
 
 async def both_in_use(one, two):
