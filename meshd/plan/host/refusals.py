@@ -71,17 +71,12 @@ def _actions(rule: Rule, packet: Packet, absent: set[str]) -> Iterator[tuple[Par
             yield part, is_sure
         elif "vmap" in part:
             yield from _mapped(part["vmap"], packet, is_sure=is_sure)
-        elif (field := verdicts.tested(part)).partition(" ")[0] in absent:
+        elif verdicts.tested(part).partition(" ")[0] in absent:
             return
-        elif field not in packet or not _is_comparison(part["match"]):
+        elif "match" not in part or (holds := verdicts.decide(part["match"], packet)) is None:
             is_sure = False
-        elif not verdicts.holds(part["match"], packet):
+        elif not holds:
             return
-
-
-def _is_comparison(condition: Part) -> bool:
-    """Return whether a match tests for values that are written in the rule, and not in a named set."""
-    return condition["op"] in ("==", "!=", "in") and not str(condition["right"]).startswith("@")
 
 
 def _mapped(vmap: Part, packet: Packet, *, is_sure: bool) -> Iterator[tuple[Part, bool]]:
@@ -89,8 +84,8 @@ def _mapped(vmap: Part, packet: Packet, *, is_sure: bool) -> Iterator[tuple[Part
         yield {"accept": None}, False
         return
     for key, action in vmap["data"]["set"]:
-        condition = {"match": {"op": "==", "left": vmap["key"], "right": key}}
-        if verdicts.tested(condition) not in packet:
+        holds = verdicts.decide({"op": "==", "left": vmap["key"], "right": key}, packet)
+        if holds is None:
             yield action, False
-        elif verdicts.holds(condition["match"], packet):
+        elif holds:
             yield action, is_sure

@@ -9,6 +9,7 @@ The exception is a rule that returns for packets within a rate limit or for loca
 import functools
 import ipaddress
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from typing import Any, NamedTuple
 
 Rule = Mapping[str, Any]
@@ -119,12 +120,17 @@ def _action(rule: Rule, packet: Packet) -> Mapping[str, Any] | None:
 
 def holds(condition: Mapping[str, Any], packet: Packet) -> bool:
     """Return whether a packet certainly satisfies a match."""
+    return decide(condition, packet) is True
+
+
+def decide(condition: Mapping[str, Any], packet: Packet) -> bool | None:
+    """Return whether a packet satisfies a match, or None if that cannot be decided."""
     value, wanted = packet.get(_field(condition["left"])), condition["right"]
-    if value is None or (isinstance(wanted, str) and wanted.startswith("@")):
-        return False
-    if condition["op"] == "!=":
-        return not _equals(value, wanted)
-    return condition["op"] in ("==", "in") and _equals(value, wanted)
+    is_named_set = isinstance(wanted, str) and wanted.startswith("@")
+    if value is None or is_named_set or condition["op"] not in ("==", "!=", "in"):
+        return None
+    equal = _equals(value, wanted)
+    return None if equal is None else equal != (condition["op"] == "!=")
 
 
 def _field(expression: object) -> str:
@@ -143,21 +149,34 @@ def _field(expression: object) -> str:
     return ""
 
 
-def _equals(value: str | int, wanted: object) -> bool:
+def _equals(value: str | int, wanted: object) -> bool | None:
+    """Compare a field with the right side of a match. Return None if the two cannot be compared."""
     match wanted:
         case {"set": [*members]} | [*members]:
-            return any(_equals(value, member) for member in members)
-        case {"prefix": {"addr": address, "len": length}}:
-            return _address(value) in _network(f"{address}/{length}")
-        case {"range": [int(low), int(high)]}:
-            return isinstance(value, int) and low <= value <= high
-        case {"range": [low, high]} if isinstance(value, str):
-            return int(_address(low)) <= int(_address(value)) <= int(_address(high))
+            found = {_equals(value, member) for member in members}
+            return True in found or (None if None in found else False)
+        case {"elem": {"val": member}}:  # a set element with a counter or a comment
+            return _equals(value, member)
+        case dict():
+            return _within(value, wanted)
         case str() if wanted.endswith("*"):
             return str(value).startswith(wanted[:-1])
         case "0" if isinstance(value, bool):  # nft lists ``fib ... oif 0`` with a string
             return not value
     return value == wanted
+
+
+def _within(value: str | int, wanted: object) -> bool | None:
+    """Return whether a field is in a range of numbers or addresses, or None for any other expression."""
+    with suppress(ValueError):  # nft also has prefixes and ranges of ports, protocols and interface names
+        match value, wanted:
+            case str(), {"prefix": {"addr": str(address), "len": length}}:
+                return _address(value) in _network(f"{address}/{length}")
+            case int(number), {"range": [int(low), int(high)]}:
+                return low <= number <= high
+            case str(), {"range": [str(first), str(last)]}:
+                return int(_address(first)) <= int(_address(value)) <= int(_address(last))
+    return None
 
 
 _address = functools.lru_cache(ipaddress.ip_address)
