@@ -62,6 +62,25 @@ def test_a_purge_takes_all_that_is_ours_and_leaves_a_bridge_that_has_the_hosts_c
     assert netns.run("ip", "-6", "rule").stdout.count("lookup local") == 1
 
 
+def test_a_purge_removes_the_output_rules_and_routing_rules_of_services(netns):
+    rules = """table inet fw { chain output { type filter hook output priority 0;
+        oifname "modem0" drop comment "meshd: services"
+        oifname "mo*" meta mark & 0xffff000 == 0x1000 accept comment "meshd-8472: services"
+        oifname "mo*" accept comment "my services"
+    }; }"""
+    netns.run("nft", "-f", "-", input=rules)
+    ours = f"{names.RETURN_MARK | 10:#x}/{names.RETURN_MASK:#x} lookup {names.RETURN_MARK | 10}"
+    for family in ("-4", "-6"):
+        for rule in (f"{ours} protocol kernel", "0x7 lookup 7"):
+            netns.run("ip", family, *f"rule add priority 53 fwmark {rule}".split())
+    netns.run("sh", "-e", str(SCRIPT))
+    left = netns.run("nft", "list", "ruleset").stdout
+    assert ("meshd" in left, "my services" in left) == (False, True)
+    for family in ("-4", "-6"):
+        left = netns.run("ip", family, "rule").stdout
+        assert (left.count("fwmark"), "fwmark 0x7 " in left) == (1, True)
+
+
 MOUNTED = """
 mount -t tmpfs none "$1/var/lib/meshd" && mkdir "$1/var/lib/meshd/old" && touch "$1/var/lib/meshd/journal" &&
 "$2" uninstall --purge --root "$1" && ls -A "$1/var/lib/meshd"
