@@ -196,17 +196,29 @@ class DataPlane:
 
     async def _sweep(self) -> None:
         """Wait until nftables no longer chooses former backends, then delete their conntrack entries."""
-        balancer, kernel, reconciler = self.balancer, self._cluster.kernel, self._cluster.reconciler
+        balancer = self.balancer
         if not (balancer.stale_flows or balancer.gone or balancer.ending.ips()):
             return
         ending, balancer.ending = balancer.ending, resets.Ending()
         stale, balancer.stale_flows = balancer.stale_flows, flows.StaleFlows()
         gone, balancer.gone = frozenset(balancer.gone), set()
+        try:
+            await self._forget(ending, stale, gone)
+        except KernelError:
+            balancer.ending.restore(ending)
+            balancer.stale_flows.restore(stale)
+            # An endpoint may have taken one of the addresses in the meantime.
+            balancer.gone |= gone.difference(*(each.ips for each in self._cluster.endpoints.values()))
+            raise
+
+    async def _forget(self, ending: resets.Ending, stale: flows.StaleFlows, gone: frozenset[bytes]) -> None:
+        kernel, reconciler = self._cluster.kernel, self._cluster.reconciler
         await reconciler.settled()
         ending.detached = gone
         if ips := ending.ips():
             found = await reconciler.in_kernel_thread(kernel.redirected_tcp, ips)
-            if ended := [*filter(ending.ends, found)]:
+            service_ips = {ip for each in self._cluster.served.services.values() for ip in each.ips}
+            if ended := [each for each in found if ending.ends(each, service_ips)]:
                 self._refused.add(ended, self._cluster.now())
                 await reconciler.settled()
                 await reconciler.in_kernel_thread(kernel.forget_tcp, ended)

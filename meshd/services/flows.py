@@ -81,6 +81,13 @@ class StaleFlows:
             self._allowed.pop(frontend, None)
             self._closed[frontend] = before[frontend]
 
+    def restore(self, earlier: "StaleFlows") -> None:
+        """Take back the changes of a cleanup that has failed. Later changes to a port take precedence."""
+        self._by_port = {}
+        later = {*self._allowed, *self._closed}
+        self._allowed |= {key: each for key, each in earlier._allowed.items() if key not in later}
+        self._closed |= {key: each for key, each in earlier._closed.items() if key not in later}
+
     def ports(self) -> set[int]:
         """Return the destination ports of the flows that may be stale."""
         return {port for frontend in (*self._allowed, *self._closed) for port in frontend.ports.ports}

@@ -6,11 +6,14 @@ segments without a reset. So it is listed in an nftables set before its entry is
 """
 
 import itertools
-from collections.abc import Iterable, Sequence, Set
+from collections.abc import Container, Iterable, Sequence, Set
+from typing import NamedTuple
 
 from meshd.model import Service
-from meshd.plan.changes.stale_flows import TcpConnection
+from meshd.plan import portranges
+from meshd.plan.changes.stale_flows import ConntrackEntry, TcpConnection
 from meshd.plan.elements import Element
+from meshd.plan.portranges import PortRange
 from meshd.plan.rulesets import Ruleset
 from meshd.services.elements import family
 from meshd.services.spec import port_maps
@@ -21,11 +24,33 @@ REMEMBERED_S = 3 * 3600.0
 REMEMBERED_MAX = 20_000
 
 
+class _Frontends(NamedTuple):
+    """The addresses and TCP ports that identify a service's connections."""
+
+    ips: tuple[bytes, ...]
+    published: tuple[PortRange, ...]
+    targets: frozenset[int]  # the backends' ports
+
+    @classmethod
+    def of(cls, service: Service) -> "_Frontends":
+        published = (each for each in portranges.readable(service.published) if each.protocol == "tcp")
+        targets = (each.target for each in port_maps(service.ports) if each.protocol == "tcp")
+        return cls(tuple(service.ips), tuple(published), frozenset(targets))
+
+    def carry(self, tracked: ConntrackEntry, service_ips: Container[bytes]) -> bool:
+        if tracked.from_port not in self.targets:
+            return False
+        return tracked.dst in self.ips or (
+            tracked.dst not in service_ips
+            and any(tracked.dport in each.ports and each.has_address(tracked.dst) for each in self.published)
+        )
+
+
 class Ending:
     """The backend addresses whose TCP connections have yet to be ended."""
 
     def __init__(self) -> None:
-        self._ports: dict[bytes, dict[int, Flows]] = {}  # by the backend's address, then by its port
+        self._pending: dict[bytes, dict[_Frontends, Flows]] = {}  # by the backend's address, then by service
         self.detached: Set[bytes] = frozenset()  # addresses whose connections all end
 
     def note(self, service: Service, before: dict[bytes, Flows], after: dict[bytes, Flows]) -> None:
@@ -33,20 +58,37 @@ class Ending:
         for ip, flows in after.items():
             # A new backend that is not ready yet has no connections to move.
             if flows > before.get(ip, Flows.MOVE):
-                ports = self._ports.setdefault(ip, {})
-                for port in port_maps(service.ports):
-                    if port.protocol == "tcp":
-                        ports[port.target] = max(flows, ports.get(port.target, flows))
+                self._add(ip, _Frontends.of(service), flows)
+            elif flows is Flows.KEEP and ip in self._pending:  # the backend has recovered before a retry
+                self._pending[ip].pop(_Frontends.of(service), None)
+
+    def restore(self, earlier: "Ending") -> None:
+        """Take back the backends of a cleanup that has failed."""
+        for ip, services in earlier._pending.items():
+            for frontends, flows in services.items():
+                self._add(ip, frontends, flows)
+
+    def _add(self, ip: bytes, frontends: _Frontends, flows: Flows) -> None:
+        if frontends.targets:
+            services = self._pending.setdefault(ip, {})
+            services[frontends] = max(flows, services.get(frontends, flows))
 
     def ips(self) -> set[bytes]:
         """Return the addresses whose connections must be examined."""
-        return {*self.detached, *(ip for ip, ports in self._ports.items() if ports)}
+        return {*self.detached, *(ip for ip, services in self._pending.items() if services)}
 
-    def ends(self, connection: TcpConnection) -> bool:
-        """Return whether a connection's conntrack entry must be deleted."""
-        ip, port = connection.tracked.from_, connection.tracked.from_port
-        flows = Flows.RESET if ip in self.detached else self._ports.get(ip, {}).get(port, Flows.KEEP)
-        return flows is Flows.RESET or (flows is Flows.MOVE and not connection.answered)
+    def ends(self, connection: TcpConnection, service_ips: Container[bytes]) -> bool:
+        """Return whether a connection's conntrack entry must be deleted.
+
+        ``service_ips`` holds the addresses of all services. A connection to one of them has not used a
+        published port, even if the port number is the same.
+        """
+        tracked = connection.tracked
+        return tracked.from_ in self.detached or any(
+            (flows is Flows.RESET or (flows is Flows.MOVE and not connection.answered))
+            and frontends.carry(tracked, service_ips)
+            for frontends, flows in self._pending.get(tracked.from_, {}).items()
+        )
 
 
 def verdicts(backends: Sequence[Backend]) -> dict[bytes, Flows]:

@@ -7,6 +7,7 @@ import pytest
 import trio
 
 from meshd.config import VANISHED_GRACE_S
+from meshd.errors import KernelError
 from meshd.monitor import frames
 from meshd.plan.changes.stale_flows import ConntrackEntry, TcpConnection
 from meshd.plan.elements import Usage
@@ -17,6 +18,7 @@ from meshd.services.linkwatch import LinkWatch
 from meshd.services.liveness import Liveness
 from meshd.services.spec import ServiceRequest
 from meshd.services.table import ServiceTable
+from meshd.state.readiness import Flows
 from tests.support.attaching import ask, made
 from tests.support.world import World, attach
 
@@ -151,6 +153,46 @@ async def test_an_interface_that_is_down_is_recorded_once_the_disk_allows(autoju
         site.two.kernel.down.clear()
         await site.port_changed()
         assert site.states()["web2"] == "ready"
+
+
+async def test_a_reset_spares_other_services_connections_to_the_same_backend(autojump_clock, monkeypatch):
+    async with running(monkeypatch) as site:
+        request = ServiceRequest("blue", "shop", ("80:8000",), ("app=web",), published=("80:80",))
+        table, id_ = site.one.part(ServiceTable), (await manage.create(site.one, request)).id
+        backend, host = site.web2.endpoint.ips[0], bytes((192, 0, 2, 1))
+        called = {
+            "own address": (table[id_].ips[0], 80),
+            "own port": (host, 80),
+            "other address": (table[site.service].ips[0], 80),
+            "other port": (host, 81),
+        }
+        site.tracked[:] = [
+            TcpConnection(ConntrackEntry(6, CLIENT, *to, backend, 8000), 1, True, True, name.encode())
+            for name, to in called.items()
+        ]
+        plane = site.one.part(DataPlane)
+        plane.balancer.ending.note(table[id_], {}, {backend: Flows.RESET})
+        await plane.settled()
+        assert site.left() == ["other address", "other port"]
+
+
+async def test_cleanup_is_retried_after_a_kernel_error(autojump_clock, monkeypatch):
+    def refuse(_):
+        raise KernelError("cannot read conntrack")
+
+    async with running(monkeypatch) as site:
+        plane, detached = site.one.part(DataPlane), bytes((192, 0, 2, 77))
+        with monkeypatch.context() as patch:
+            patch.setattr(site.one.kernel, "redirected_tcp", refuse)
+            plane.balancer.gone.add(detached)
+            await manage.create(site.one, ServiceRequest("blue", "dns", ("53/udp",), ("app=web",)))
+            del site.two.kernel.links[site.web2.attachment.host_if]
+            await site.port_changed()
+        assert len(site.left()) == 4
+        assert (plane.balancer.gone, plane.balancer.stale_flows.ports()) == ({detached}, {53})
+        await plane.recheck()
+        assert site.left() == ["web1 attempt", "web1 open"]
+        assert (plane.balancer.gone, plane.balancer.stale_flows.ports()) == (set(), set())
 
 
 def test_a_neighbour_solicitation_has_a_valid_checksum():
