@@ -35,6 +35,7 @@ log = structlog.get_logger("meshd.mtu")
 
 ROUND_S = 5.0  # how often the kernel is asked for learned path MTUs and changed routes, which raise no event
 MEASURING_S = 1.0  # the length of a round while a measurement is awaited
+PAUSE_S = 1.0  # the minimum time between rounds in a large cluster, unless an ICMP error arrives
 PEERS_PER_ROUND = 32  # the other peers wait for their turn, so a round costs the same in a large cluster
 
 
@@ -86,7 +87,17 @@ class NarrowPaths:
             except KernelError as error:
                 log.warning("tunnel MTU not adjusted", error=error.what, seldom=True)
             awaited = self._learned.keys() - self._mtus.keys()
+            earliest = trio.current_time() + PAUSE_S
             with trio.move_on_at(wakeups.after(MEASURING_S if awaited else ROUND_S)):
+                await self._wake.wait()
+            if len(self._cluster.node.paths) > PEERS_PER_ROUND:
+                await self._pause(earliest)
+
+    async def _pause(self, until: float) -> None:
+        """Let path changes accumulate, because each round visits every path. An ICMP error ends the pause."""
+        with trio.move_on_at(until):
+            while not self._reported:
+                self._wake = trio.Event()
                 await self._wake.wait()
 
     async def listen(self) -> None:
