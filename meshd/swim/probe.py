@@ -186,7 +186,8 @@ class Prober:
             self._round = Round(target, incarnation, self.nonce(), now, scale, now + PROBE_TIMEOUT_S * scale)
             self._pings.append((target, self._round.nonce))
         self._retry_failed(now)
-        self._pings += self._cuts.pings(now)
+        if scale == 1:  # a slow host cannot tell a cut link from its own delays, and needs no extra load
+            self._pings += self._cuts.pings(now)
 
     def _escalate(self, probe: Round, now: float) -> None:
         probe.escalate_at = math.inf
@@ -222,7 +223,8 @@ class Prober:
                 self._out.events.append(MemberDegraded(target.id, degraded=True))
             return None
         if probe.acked:
-            self._cuts.doubt(target.id, probe.nonce)
+            if self._health.scale == 1:
+                self._cuts.doubt(target.id, probe.nonce)
             return None
         self._health.note(failed_probe(len(probe.helpers), len(probe.nacks)))
         return probe

@@ -80,6 +80,19 @@ def test_both_ends_report_a_cut_link_until_it_is_restored(cut):
     assert [event.cut for _, _, event in net.logged(LinkCut)] == [True, True, False, False]
 
 
+def test_a_slow_host_reports_a_cut_link_only_after_it_has_recovered():
+    net = Net(4)
+    net.cut |= {(0, 1), (1, 0)}
+    net.streams = False
+    health = net.hosts[0].swim.health
+    for _ in range(600):
+        health.score = 2
+        net.run(0.1)
+    assert [n for _, n, _ in net.logged(LinkCut)] == [1]
+    net.run(30)
+    assert [n for _, n, _ in net.logged(LinkCut)] == [1, 0]
+
+
 def test_a_link_to_a_host_that_then_fails_no_longer_counts_as_cut():
     net = Net(4)
     net.cut |= {(0, 1), (1, 0)}
