@@ -476,7 +476,7 @@ class Rule(Extensible, frozen=True, array_like=True, gc=False):
     # The destination ports that the rule allows; if empty, it allows all traffic.
     ports: Annotated[tuple[Short, ...], msgspec.Meta(max_length=64)] = ()
     proof: Proof = b""
-    seen: Seen = ()
+    seen: Seen = ()  # only in a tombstone: earlier versions ignore a rule with further non-empty fields
 
 
 class Isolation(Extensible, frozen=True, array_like=True, gc=False):

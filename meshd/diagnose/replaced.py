@@ -71,7 +71,8 @@ class Notices:
             is_lost = not winner.body.into and edits.sweeps_away(winner, edit)
         else:
             is_lost = edits.overrules(winner, edit)
-        if is_lost and (edit.version.writer == self._cluster.me or not edits.is_listing(edit)):
+        by_earlier_version = not edits.is_listing(edit) and not edits.is_live_rule(edit)
+        if is_lost and (edit.version.writer == self._cluster.me or by_earlier_version):
             self._note(edit)
 
     def _sweep(self, tombstone: Item) -> None:

@@ -72,8 +72,6 @@ def obstacle(cluster: Cluster, pair: Pair) -> str:
         return "both have endpoints"
     if setting := twins.lost_protection(twin, keeper):
         return f"it is {setting}, and {keeper.name} is not"
-    if cluster.has_containers(pair.keeper) and _has_old_policy(cluster, pair):
-        return f"it has policy from an earlier version of meshd, which {keeper.name} lacks"
     if _may_have_stopped_containers(cluster, pair):
         return "it has other subnets, which stopped containers may still need"
     policy, table = cluster.part(Policies).of(pair.twin), cluster.part(ServiceTable)
@@ -89,6 +87,8 @@ def obstacle(cluster: Cluster, pair: Pair) -> str:
         return error.what.removesuffix("; nothing was changed")
     if prefix := next(_foreign_prefixes(policy.rules.values(), twin, keeper), None):
         return f"a rule names {prefix}, which is in a subnet that only one of them has"
+    if cluster.has_containers(pair.keeper) and _has_old_policy(cluster, pair):
+        return f"it has policy that may be from an earlier version of meshd, which {keeper.name} lacks"
     if away := twins.owners(cluster, pair.twin).difference(cluster.alive()):
         return f"it may have endpoints on {cluster.host_names(away)} (unreachable)"
     return ""
@@ -114,11 +114,16 @@ def _foreign_prefixes(rules: Iterable[Rule], one: Network, other: Network) -> It
 def _has_old_policy(tables: Tables, pair: Pair) -> bool:
     """Return whether a twin has rules or isolations from an earlier version of meshd that its keeper lacks.
 
-    Earlier versions never merged, so such a twin may be long forgotten.
+    Earlier versions never merged, so such a twin may be long forgotten. A rule does not show which version
+    wrote it, so rules count as old unless this version has isolated something on the twin.
     """
-    for item in (*tables.store.live(Kind.RULE), *tables.store.live(Kind.ISOLATION)):
+    stored = (*tables.store.live(Kind.RULE), *tables.store.live(Kind.ISOLATION))
+    own = [item for item in stored if getattr(item.body, "network", None) == pair.twin]
+    has_new_isolation = any(map(edits.is_listing, own))
+    for item in own:
         body = item.body
-        if isinstance(body, records.Entry) and body.network == pair.twin and not edits.is_listing(item):
+        is_new = has_new_isolation if isinstance(body, Rule) else edits.is_listing(item)
+        if isinstance(body, records.Entry) and not is_new:
             id_ = records.id_of(msgspec.structs.replace(body, network=pair.keeper))
             if (there := tables.store.get(item.kind, id_)) is None or there.dead:
                 return True

@@ -9,6 +9,7 @@ part, by which a removal or a new creation outranks every update.
 
 Each edit also lists, in its field ``seen``, the latest version by each host that it builds on. From that, a
 host can tell that its own edit has lost to a concurrent one, and tell the operator (diagnose/replaced.py).
+A live rule has no such list, because earlier versions ignore a rule with a field that they do not know.
 """
 
 from collections.abc import Iterable
@@ -75,7 +76,7 @@ def network_removal(before: Item, writer: bytes) -> Version:
 # --- what an edit has seen ----------------------------------------------------------------------------------
 def building_on(before: Item | None, edit: Item) -> Item:
     """Return an unsigned ``edit`` that lists its own version, that of ``before``, and their predecessors."""
-    if edit.kind >= FIRST_LOCAL_KIND:
+    if edit.kind >= FIRST_LOCAL_KIND or is_live_rule(edit):
         return bare(edit)
     versions = [edit.version]
     if before is not None:
@@ -88,6 +89,11 @@ def building_on(before: Item | None, edit: Item) -> Item:
 def bare(edit: Item) -> Item:
     """Return an edit without its signature and its list of versions."""
     return _with_seen(edit, ())
+
+
+def is_live_rule(item: Item) -> bool:
+    """Return whether a record is a rule that is in force, and so must not list any versions."""
+    return item.kind == Kind.RULE and not item.dead
 
 
 def is_listing(item: Item) -> bool:
@@ -112,7 +118,8 @@ def removing_with(contents: Iterable[Item], tombstone: Item) -> Item:
 def sweeps_away(tombstone: Item, edit: Item) -> bool:
     """Return whether a network was removed without knowledge of an edit of the network or its contents."""
     seen = _seen(tombstone)
-    return bool(seen) and is_listing(edit) and not _covers(seen, _time(edit.kind, edit.version))
+    is_timed = is_listing(edit) or is_live_rule(edit)
+    return bool(seen) and is_timed and not _covers(seen, _time(edit.kind, edit.version))
 
 
 def _time(kind: int, version: Version) -> Version:

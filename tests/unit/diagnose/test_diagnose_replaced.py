@@ -1,5 +1,6 @@
 """Of two concurrent edits the later one wins, and the host that acknowledged the other says so."""
 
+import msgspec
 import pytest
 import trio
 from msgspec.structs import replace
@@ -81,11 +82,29 @@ async def test_the_later_edit_wins_over_any_number_of_earlier_ones(edit, skew_s,
     assert {item.version.writer for host in world.hosts for item in host.store.all(EDITS[edit])} == {
         winner.me
     }
-    (summary,) = await told(loser)
-    assert f"was replaced by a concurrent one on {winner.name}" in summary
+    if edit is not rule:  # a live rule cannot say what it builds on
+        (summary,) = await told(loser)
+        assert f"was replaced by a concurrent one on {winner.name}" in summary
     assert await told(winner) == []
     await edit(loser, loser is two)
     assert await told(loser) == await told(winner) == []
+
+
+async def test_a_rule_that_loses_to_a_later_removal_is_reported(autojump_clock):
+    world, one, two = await split(rule)
+    await rule(two, True)
+    world.time += 5
+    await rule(one, False)
+    world.heal()
+    assert (len(await told(one)), len(await told(two))) == (0, 1)
+
+
+async def test_a_live_rule_has_no_field_that_makes_earlier_versions_ignore_it(autojump_clock):
+    _, one, _ = await split(rule)
+    for on in (False, True):
+        await rule(one, on)
+    (item,) = one.store.live(Kind.RULE)
+    assert not any(msgspec.structs.astuple(item.body)[5:])
 
 
 @pytest.mark.parametrize("edit", EDITS)

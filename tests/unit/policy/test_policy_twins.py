@@ -197,7 +197,7 @@ async def test_policy_from_an_earlier_version_is_not_merged_into_a_network_in_us
     await run(one)
     await two.commit([edits.bare(records.written(Isolation(LOW, "*"), None, two.me, local=False))])
     await settle(world)
-    assert "policy from an earlier version" in alarms(one)[0]
+    assert "from an earlier version" in alarms(one)[0]
     assert contents(one, HIGH) == ([], [], {})
     await isolate(one)
     await settle(world)
