@@ -1,0 +1,1 @@
+"""Enforces Kubernetes NetworkPolicy objects on this node, from what the watcher reports."""
