@@ -119,6 +119,7 @@ class Kind(enum.IntEnum):
     SERVICE = 11  # a load-balanced service. id: hash of network and name; version: (creation, update, writer)
     RULE = 12  # a policy rule, which allows traffic of isolated endpoints. id: hash of its content
     ISOLATION = 13  # id: hash of its content; blocks some endpoints' traffic unless a RULE allows it
+    RULE_HISTORY = 14  # the versions that a live RULE builds on. id and version: those of the rule
     LOCAL_NETWORK = 32  # a `bridge` network: exists on this host only
     LOCAL_ENDPOINT = 33  # an endpoint on a `bridge` network
     ATTACHMENT = 34  # a local endpoint's network namespace and devices. id: endpoint id
@@ -340,7 +341,7 @@ class Removed(Extensible, frozen=True, array_like=True, gc=False):
     proof: Proof = b""
     # The network of the same name that this one was merged into, if any (networks/twins.py).
     into: Annotated[bytes, msgspec.Meta(max_length=16)] = b""
-    seen: Seen = ()  # set only by an operator's removal, whose version is unique to its host
+    seen: Seen = ()  # set only by an operator's removal or a merge, whose version is unique to its host
 
 
 class Grant(Extensible, frozen=True, array_like=True, gc=False):
@@ -495,6 +496,12 @@ class Isolation(Extensible, frozen=True, array_like=True, gc=False):
     # the record's id, so that those versions can still replace and remove the isolation.
     reject: bool = False
     seen: Seen = ()
+
+
+class RuleHistory(Extensible, frozen=True, array_like=True, gc=False):
+    """The versions that a live rule builds on (policy/rulehistory.py)."""
+
+    seen: Seen
 
 
 class Replaced(Extensible, frozen=True, array_like=True, gc=False):
@@ -694,6 +701,7 @@ KINDS: dict[int, KindSpec] = {
     Kind.ROLL: KindSpec(Roll),  # signed by the operator, not by a host
     Kind.RULE: KindSpec(Rule, Rule, signed=True, vital_tombstones=True),
     Kind.ISOLATION: KindSpec(Isolation, Isolation, signed=True, vital_tombstones=True),
+    Kind.RULE_HISTORY: KindSpec(RuleHistory),  # not signed: it only decides whether a warning is shown
     Kind.ADMISSION: KindSpec(Admission, signed=True, restorable=False),
     Kind.FORGOTTEN: KindSpec(Forgotten, signed=True, once_unsigned=True),
     Kind.RING_KEY: KindSpec(RingKeyFacts, signed=True, once_unsigned=True, restorable=False),

@@ -14,10 +14,13 @@ from meshd import shell
 from meshd.alarms import Alarm, AlarmKind
 from meshd.diagnose import describe
 from meshd.http.route import Call, Route
-from meshd.model import Item, Key, Kind, Removed, Replaced, Service, text_id
+from meshd.model import Item, Key, Kind, NetworkId, Removed, Replaced, Service, text_id
+from meshd.networks import twins
+from meshd.policy import records, rulehistory
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.hooks import Update
 from meshd.services import labelspec
+from meshd.services.table import service_id
 from meshd.state import edits
 from meshd.state.store import Change
 from meshd.wire.codec import decode_item, encode_item
@@ -57,7 +60,7 @@ class Notices:
             self._settle(item)
         elif before is not None:
             self.check(before)
-        if isinstance(item.body, Removed) and not item.body.into and item.version.writer != self._cluster.me:
+        if isinstance(item.body, Removed) and item.version.writer != self._cluster.me:
             self._sweep(item)
         if id_ in self._lost:
             self._review_soon()
@@ -68,9 +71,9 @@ class Notices:
         if winner is None or edit.kind not in edits.KINDS:
             return
         if isinstance(winner.body, Removed):
-            is_lost = not winner.body.into and edits.sweeps_away(winner, edit)
+            is_lost = edits.sweeps_away(winner, edit)
         else:
-            is_lost = edits.overrules(winner, edit)
+            is_lost = edits.overrules(rulehistory.joined(self._cluster, winner), edit)
         by_earlier_version = not edits.is_listing(edit) and not edits.is_live_rule(edit)
         if is_lost and (edit.version.writer == self._cluster.me or by_earlier_version):
             self._note(edit)
@@ -78,7 +81,9 @@ class Notices:
     def _sweep(self, tombstone: Item) -> None:
         """Note this host's edits of a removed network's services and policy that the remover did not know."""
         store = self._cluster.store
-        for item in itertools.chain(*map(store.live, edits.CONTENTS)):
+        # A removed network takes its contents along, so only a merge can undo the removal of one of them.
+        contents = store.all if twins.heir(self._cluster, tombstone.id) else store.live
+        for item in itertools.chain(*map(contents, edits.CONTENTS)):
             is_mine = item.version.writer == self._cluster.me and describe.network_of(item) == tombstone.id
             if is_mine and edits.sweeps_away(tombstone, item):
                 self._note(item)
@@ -158,12 +163,20 @@ class Notices:
         """Say what has replaced an edit. Return None if the edit's settings are in effect after all."""
         cluster, network_id = self._cluster, describe.network_of(lost)
         network = cluster.store.get(Kind.NETWORK, network_id) if network_id else None
-        winner = network if network is not None and network.dead else cluster.store.lookup(lost.key)
+        heir = twins.heir(cluster, network_id) if network_id else None
+        if heir is not None:
+            winner = cluster.store.get(lost.kind, _id_on(heir, lost))
+        else:
+            winner = network if network is not None and network.dead else cluster.store.lookup(lost.key)
         if winner is None or (wanted := describe.settings(lost)) == describe.settings(winner):
             return None
+        if heir is None and edits.is_live_rule(winner):
+            # The rule's history may have arrived after the rule, and show that it builds on the removal.
+            if not edits.overrules(rulehistory.joined(cluster, winner), lost):
+                return None
         subject = describe.subject(lost, getattr(network and network.body, "name", "(unknown)"))
         mine, theirs = describe.contrast(wanted, describe.settings(winner))
-        if winner.key != lost.key:
+        if isinstance(winner.body, Removed) and winner.key != lost.key:
             theirs = "network removed"
         by, instead = cluster.host_name(lost.version.writer), cluster.host_name(winner.version.writer)
         replaced = f"was replaced by a concurrent one on {instead} ({theirs})"
@@ -181,6 +194,15 @@ class Notices:
             forget = [Key(Kind.REPLACED, id_) for id_ in saved.keys() - self._lost.keys()]
             if items or forget:
                 await self._cluster.commit(items, forget)
+
+
+def _id_on(network: NetworkId, edit: Item) -> bytes:
+    """Return the id of the object that corresponds to an edit's object on another network."""
+    if isinstance(edit.body, Service):
+        return service_id(network, edit.body.name)
+    if isinstance(edit.body, records.Entry):
+        return records.id_of(msgspec.structs.replace(edit.body, network=network))
+    return network
 
 
 class DismissedShape(msgspec.Struct, frozen=True):

@@ -54,12 +54,13 @@ async def remove_network(cluster: Cluster, name_or_id: str, *, into: NetworkId =
                 f"detach them first; {shell.meshctl('endpoint', 'ls', '--network', name)} lists them",
                 users,
             )
-        tombstone = _tombstone(item) if into or networks.is_local(item) else _removal(cluster, item)
+        tombstone = _tombstone(item) if networks.is_local(item) else _removal(cluster, item)
         if into:
             networks.by_id(cluster, into)  # raises if the twin was removed meanwhile
             # The body differs from that of a concurrent removal, so the version must differ too.
             version = Version(0, tombstone.version.counter + 1, cluster.me)
-            tombstone = msgspec.structs.replace(tombstone, version=version, body=Removed(name, into=into))
+            body = Removed(name, into=into, seen=getattr(tombstone.body, "seen", ()))
+            tombstone = msgspec.structs.replace(tombstone, version=version, body=body)
         with cluster.locks.closing(item.id, name):
             await cluster.commit([tombstone])
     return item
@@ -81,7 +82,7 @@ def _told(tables: Tables, using: Counter[HostId]) -> list[str]:
 
 
 def _removal(tables: Tables, item: Item) -> Item:
-    """Build the tombstone for an operator's removal. It shows other hosts which edits this host knew."""
+    """Build the tombstone for an operator's removal or a merge. It shows other hosts which edits this host knew."""
     stored = (each for kind in edits.CONTENTS for each in tables.store.all(kind))
     contents = [each for each in stored if getattr(each.body, "network", None) == item.id]
     tombstone = msgspec.structs.replace(_tombstone(item), version=edits.network_removal(item, tables.me))

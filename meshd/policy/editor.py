@@ -9,7 +9,7 @@ import trio
 from meshd.errors import BadRequest, Conflict, NotFound
 from meshd.model import Isolation, Item, NetworkId
 from meshd.networks import networks
-from meshd.policy import enforceable, newrules, records, requests, spelling
+from meshd.policy import enforceable, newrules, records, requests, rulehistory, spelling
 from meshd.policy.apply.order import Step
 from meshd.policy.propagation import Rollout
 from meshd.policy.records import Entry, Policies
@@ -126,9 +126,8 @@ class Editor:
             stored = (self._stored(each, local=local) for id_, each in others if id_ not in ending)
             staying = [item for item in stored if item is not None]
         stored = (self._stored(each, local=local) for each in ending.values())
-        return items + [
-            records.ended(item, me, staying, now_ms=now_ms) for item in stored if item is not None
-        ]
+        items += [records.ended(item, me, staying, now_ms=now_ms) for item in stored if item is not None]
+        return [record for item in items for record in rulehistory.split(item)]
 
     async def _take(self, network: Item, *steps: Step) -> list[str]:
         rollout, now_ms = Rollout(self._cluster), self._cluster.wall_ms()
@@ -137,7 +136,8 @@ class Editor:
         return rollout.warnings()
 
     def _stored(self, entry: Entry, *, local: bool) -> Item | None:
-        return self._cluster.store.get(records.kind_of(entry, local=local), records.id_of(entry))
+        item = self._cluster.store.get(records.kind_of(entry, local=local), records.id_of(entry))
+        return None if item is None else rulehistory.joined(self._cluster, item)
 
     def _is_live(self, entry: Entry, *, local: bool) -> bool:
         item = self._stored(entry, local=local)

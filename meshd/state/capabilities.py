@@ -20,6 +20,7 @@ SUPPORTED: tuple[str, ...] = (
     "locks",  # can be the arbiter of cluster-wide locks (runtime/clusterlock.py)
     "policy",  # enforces network policy, and withdraws policy records that an expelled host wrote
     "port-options",  # knows services' port ranges, --publish with an address, and --spread
+    "rule-history",  # records which versions a live rule builds on (policy/rulehistory.py)
     "services",  # balances connections to services, and publishes their ports
     "probes",  # answers tests of the data path
 )

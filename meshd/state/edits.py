@@ -9,7 +9,7 @@ part, by which a removal or a new creation outranks every update.
 
 Each edit also lists, in its field ``seen``, the latest version by each host that it builds on. From that, a
 host can tell that its own edit has lost to a concurrent one, and tell the operator (diagnose/replaced.py).
-A live rule has no such list, because earlier versions ignore a rule with a field that they do not know.
+A live rule's list is stored separately (policy/rulehistory.py).
 """
 
 from collections.abc import Iterable
@@ -76,34 +76,34 @@ def network_removal(before: Item, writer: bytes) -> Version:
 # --- what an edit has seen ----------------------------------------------------------------------------------
 def building_on(before: Item | None, edit: Item) -> Item:
     """Return an unsigned ``edit`` that lists its own version, that of ``before``, and their predecessors."""
-    if edit.kind >= FIRST_LOCAL_KIND or is_live_rule(edit):
+    if edit.kind >= FIRST_LOCAL_KIND:
         return bare(edit)
     versions = [edit.version]
     if before is not None:
-        versions += _seen(before)
+        versions += seen_by(before)
         if not is_listing(before):
             versions.append(before.version._replace(writer=ANYONE))
-    return _with_seen(edit, _latest(versions, HOSTS_LISTED))
+    return with_seen(edit, _latest(versions, HOSTS_LISTED))
 
 
 def bare(edit: Item) -> Item:
     """Return an edit without its signature and its list of versions."""
-    return _with_seen(edit, ())
+    return with_seen(edit, ())
 
 
 def is_live_rule(item: Item) -> bool:
-    """Return whether a record is a rule that is in force, and so must not list any versions."""
+    """Return whether a record is a rule that is in force, and so is stored without a list of versions."""
     return item.kind == Kind.RULE and not item.dead
 
 
 def is_listing(item: Item) -> bool:
     """Return whether a record lists the versions that it builds on. Earlier versions of meshd do not."""
-    return item.version in _seen(item)
+    return item.version in seen_by(item)
 
 
 def overrules(winner: Item, loser: Item) -> bool:
     """Return whether ``winner`` is known to have replaced ``loser`` without building on it."""
-    seen = _seen(winner)
+    seen = seen_by(winner)
     # An earlier version of meshd copies the list unchanged, which still shows whether it knew a listing edit.
     can_tell = is_listing(winner) or (bool(seen) and is_listing(loser))
     return can_tell and winner.version > loser.version and not _covers(seen, loser.version)
@@ -111,13 +111,13 @@ def overrules(winner: Item, loser: Item) -> bool:
 
 def removing_with(contents: Iterable[Item], tombstone: Item) -> Item:
     """Return a network's tombstone that lists each host's latest edit of the network or its ``contents``."""
-    times = (_time(item.kind, version) for item in contents for version in (item.version, *_seen(item)))
-    return _with_seen(tombstone, _latest([Version(0, 0, ANYONE), *times], SEEN_MAX - 1))
+    times = (_time(item.kind, version) for item in contents for version in (item.version, *seen_by(item)))
+    return with_seen(tombstone, _latest([Version(0, 0, ANYONE), *times], SEEN_MAX - 1))
 
 
 def sweeps_away(tombstone: Item, edit: Item) -> bool:
     """Return whether a network was removed without knowledge of an edit of the network or its contents."""
-    seen = _seen(tombstone)
+    seen = seen_by(tombstone)
     is_timed = is_listing(edit) or is_live_rule(edit)
     return bool(seen) and is_timed and not _covers(seen, _time(edit.kind, edit.version))
 
@@ -145,11 +145,13 @@ def _covers(seen: Iterable[Version], version: Version) -> bool:
     return any(each.writer in (version.writer, ANYONE) and each[:2] >= version[:2] for each in seen)
 
 
-def _seen(item: Item) -> list[Version]:
+def seen_by(item: Item) -> list[Version]:
+    """Return the versions that a record lists."""
     return [Version(*each) for each in getattr(item.body, "seen", ())]
 
 
-def _with_seen(item: Item, seen: Iterable[Version]) -> Item:
+def with_seen(item: Item, seen: Iterable[Version]) -> Item:
+    """Return an unsigned copy of a record that lists these versions."""
     body: Any = item.body
     listed = tuple(map(tuple, seen))
     return msgspec.structs.replace(item, body=msgspec.structs.replace(body, seen=listed, proof=b""))

@@ -27,7 +27,7 @@ async def name(host, on):
 
 
 async def service(host, on):
-    await manage.update(host, "web", ServiceUpdate(ports=("443" if on else "81",)))
+    await manage.update(host, "blue/web", ServiceUpdate(ports=("443" if on else "81",)))
 
 
 async def label(host, on):
@@ -82,9 +82,8 @@ async def test_the_later_edit_wins_over_any_number_of_earlier_ones(edit, skew_s,
     assert {item.version.writer for host in world.hosts for item in host.store.all(EDITS[edit])} == {
         winner.me
     }
-    if edit is not rule:  # a live rule cannot say what it builds on
-        (summary,) = await told(loser)
-        assert f"was replaced by a concurrent one on {winner.name}" in summary
+    (summary,) = await told(loser)
+    assert f"was replaced by a concurrent one on {winner.name}" in summary
     assert await told(winner) == []
     await edit(loser, loser is two)
     assert await told(loser) == await told(winner) == []
@@ -97,6 +96,18 @@ async def test_a_rule_that_loses_to_a_later_removal_is_reported(autojump_clock):
     await rule(one, False)
     world.heal()
     assert (len(await told(one)), len(await told(two))) == (0, 1)
+
+
+@pytest.mark.parametrize("history_is_late", [False, True])
+async def test_a_rule_that_is_added_again_after_its_removal_is_no_loss(history_is_late, autojump_clock):
+    world, one, two = await split(rule)
+    await rule(one, False)
+    world.heal()
+    world.gossip = not history_is_late
+    await rule(two, True)
+    for kind in (Kind.RULE, Kind.RULE_HISTORY):
+        one.take(*two.store.all(kind))
+    assert await told(one) == []
 
 
 async def test_a_live_rule_has_no_field_that_makes_earlier_versions_ignore_it(autojump_clock):
@@ -137,6 +148,30 @@ async def test_an_edit_is_reported_if_its_network_was_removed_in_ignorance(edit,
     await remove_network(two, "blue")
     world.heal()
     assert ["removed)" in summary for summary in await told(one)] == [True] * (not known)
+
+
+async def remove_service(host, _):
+    await manage.remove(host, "blue/web")
+
+
+@pytest.mark.parametrize("edit", [service, remove_service, label, rule])
+@pytest.mark.parametrize("known", [False, True])
+async def test_an_edit_of_a_twin_is_reported_if_the_merge_did_not_know_it(edit, known, autojump_clock):
+    world = World(3)
+    one, _, late = world.hosts
+    await create_network(one, NetworkRequest("blue"))
+    keeper = await create_network(one, NetworkRequest("keeper"))
+    for network in ("blue", "keeper"):
+        await manage.create(one, ServiceRequest(network, "web", ports=("80",)))
+        await one.part(Editor).allow(network, "a", "b", ())
+    world.time += 10
+    world.cut_off.add(late.me)
+    await edit(late, False)
+    if known:
+        world.heal()
+    await remove_network(one, "blue", into=keeper.id)
+    world.heal()
+    assert len(await told(late)) == (not known)
 
 
 @pytest.mark.remedy("change-replaced")
