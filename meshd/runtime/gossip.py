@@ -193,23 +193,27 @@ class Gossip:
 
     async def _receive(self) -> None:
         while True:
-            sock = self._sock
             try:
-                await trio.lowlevel.wait_readable(sock)
+                await trio.lowlevel.wait_readable(self._sock)
             except trio.ClosedResourceError:  # ``rebind`` replaced the socket
                 continue
-            datagrams = []
-            for _ in range(DRAIN_PACKETS):
-                try:
-                    datagram, source = sock.recvfrom(self._receive_bytes + 1)
-                except BlockingIOError:
-                    break
-                except OSError:  # an ICMP error from an earlier send; nothing was received
-                    continue
-                datagrams.append((datagram, Address(source[0], source[1])))
+            self._read()
+            self.pump()
+
+    def _read(self) -> None:
+        """Pass the datagrams that are waiting in the socket to the gossip core."""
+        datagrams = []
+        for _ in range(DRAIN_PACKETS):
+            try:
+                datagram, source = self._sock.recvfrom(self._receive_bytes + 1)
+            except BlockingIOError:
+                break
+            except OSError:  # an ICMP error from an earlier send; nothing was received
+                continue
+            datagrams.append((datagram, Address(source[0], source[1])))
+        if datagrams:
             self.received += len(datagrams)
             self.node.receive_all(datagrams, self.now())
-            self.pump()
 
     async def _keep_time(self, woken: Callable[[float], None]) -> None:
         self.pump()
@@ -220,6 +224,7 @@ class Gossip:
             with self._timer:  # ``pump`` can move the deadline during the sleep
                 await trio.sleep_forever()
             woken(self.now() - self._timer.deadline)
+            self._read()  # an answer that has arrived must not time out because the timer's task ran first
             self.node.tick(self.now())
             self.pump()
             wakeups.follow_probes(self.node.swim.next_probe)

@@ -12,6 +12,7 @@ PROBE_OK = -1
 SELF_REFUTED = 1
 NO_HELPERS = 1  # penalty for a failed probe when no other host could be asked to ping the target
 PAUSED = 1
+OVERLOADED = 1  # penalty for a probe during which this host's own timers ran late
 
 
 class Health:

@@ -17,12 +17,16 @@ from meshd.messages import PingReq
 from meshd.model import HostId, Rng
 from meshd.swim.cutlinks import CutLinks
 from meshd.swim.events import MemberDegraded, StreamProbe
-from meshd.swim.health import PROBE_OK, Health, failed_probe
+from meshd.swim.health import OVERLOADED, PROBE_OK, Health, failed_probe
 from meshd.swim.members import PARTICIPATES, Member, Roster, State
 from meshd.swim.outbox import Outbox, drain
 from meshd.swim.ring import PeriodClock
 
 PROBE_TIMEOUT_S = 0.3  # timeout for a direct ping; a LAN answers within 1 ms unless a scheduler stalls
+# A host whose timers run later than this is short of CPU time. Often its peers are too, because they share a
+# hypervisor or are processing the same burst of updates. Each false suspicion would then be gossiped to all
+# of them and add to their load, so the host lengthens its timeouts before it suspects anyone.
+LATE_S = 0.1
 # How many hosts are asked to ping an unresponsive target (k in SWIM 3.1; Lifeguard's value).
 INDIRECT_PROBES = 3
 # Extra UDP pings to a target that answered only over TCP, to tell blocked UDP from packet loss. With 10 %
@@ -49,6 +53,7 @@ class Round(msgspec.Struct):
     direct: bool = False
     excused: bool = False
     streamed: bool = False
+    late: bool = False  # whether one of this host's timers ran more than LATE_S late during the probe
     again_at: float = math.inf
     pings_left: int = DEGRADED_PINGS
 
@@ -136,6 +141,9 @@ class Prober:
         """Run the timers that are due. If a probe has just ended without any answer, return that probe."""
         failed: Round | None = None
         probe = self._round
+        if probe is not None and not probe.late and now - self.deadline() > LATE_S:
+            probe.late = True
+            self._health.note(OVERLOADED)
         if probe is not None and not probe.acked and now >= probe.escalate_at:
             self._escalate(probe, now)
         if probe is not None and now >= probe.again_at:
@@ -209,7 +217,8 @@ class Prober:
     def _succeed(self, probe: Round) -> None:
         if not probe.acked:
             probe.acked = True
-            self._health.note(PROBE_OK)
+            if not probe.late:
+                self._health.note(PROBE_OK)
 
     def _conclude(self, probe: Round, now: float) -> Round | None:
         target = self._roster.members[probe.target]
@@ -217,6 +226,8 @@ class Prober:
             return None
         if target.incarnation != probe.incarnation or target.state not in PARTICIPATES:
             return None  # the target has a new incarnation, or has failed or left, since the probe began
+        if probe.late and probe.scale < self._health.scale:
+            return None  # the timeouts were too short for this host; at the longest, a probe always counts
         if probe.streamed:
             if not target.degraded:
                 target.unanswered_since = now

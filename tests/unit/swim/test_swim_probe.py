@@ -20,7 +20,7 @@ from meshd.swim.events import (
     StreamProbe,
 )
 from meshd.swim.health import HEALTH_MAX
-from meshd.swim.probe import DEGRADED_PING_S, INDIRECT_PROBES, PROBE_TIMEOUT_S
+from meshd.swim.probe import DEGRADED_PING_S, INDIRECT_PROBES, LATE_S, PROBE_TIMEOUT_S
 from meshd.swim.relay import NACK_AFTER_S, RELAYS_MAX
 from meshd.swim.suspicion import SUSPICION_MAX_S
 
@@ -488,3 +488,31 @@ def test_messages_of_other_parts_and_ones_own_are_ignored():
     assert not (host.flood)
     assert not (host.events)
     assert not (host.items[1:])
+
+
+# --- overload -----------------------------------------------------------------------------------------------
+def tick_late(host):
+    host.tick_at(host.swim.deadline() + 2 * LATE_S)
+
+
+def test_an_overloaded_host_lengthens_its_timeouts_before_it_suspects_anyone():
+    host = prober()
+    host.probe()
+    for _ in range(100):
+        tick_late(host)
+        if host.happened(MemberSuspect):
+            break
+        assert len(host.sent(Ping)) <= HEALTH_MAX + 1
+    assert host.happened(MemberSuspect), "a host that stays overloaded still finds failures"
+    assert len(host.sent(Ping)) > HEALTH_MAX
+
+
+def test_an_answer_does_not_shorten_the_timeouts_of_an_overloaded_host():
+    host = prober()
+    target, ping = host.probe()
+    tick_late(host)
+    host.receive(target, Ack(ping.nonce, DIGEST, YOU))
+    assert host.swim.health.score == 1
+    target, ping = host.probe()
+    host.receive(target, Ack(ping.nonce, DIGEST, YOU))
+    assert host.swim.health.score == 0
