@@ -8,7 +8,7 @@ phase, so that hosts do not all wake in the same millisecond.
 """
 
 import math
-from bisect import bisect_left, insort
+from bisect import bisect_left
 from hashlib import blake2b
 
 from meshd.config import PROBE_PERIOD_S
@@ -32,21 +32,26 @@ class ProbeRing:
     def __init__(self, me: HostId) -> None:
         self._mine = (_hash(b"meshd probe", me), me)
         self._order: list[tuple[int, HostId]] = []
+        self._ids: list[HostId] = []  # the hosts of ``_order``, which are read at every tick
 
     def __len__(self) -> int:
         return len(self._order)
 
     def ids(self) -> list[HostId]:
         """Return the alive and suspect hosts, in probe order."""
-        return [host for _, host in self._order]
+        return self._ids.copy()
 
     def add(self, host: HostId) -> None:
         """Add a host to the probe order."""
-        insort(self._order, (_hash(b"meshd probe", host), host))
+        entry = _hash(b"meshd probe", host), host
+        place = bisect_left(self._order, entry)
+        self._order.insert(place, entry)
+        self._ids.insert(place, host)
 
     def remove(self, host: HostId) -> None:
         """Remove a host from the probe order."""
-        del self._order[bisect_left(self._order, (_hash(b"meshd probe", host), host))]
+        place = bisect_left(self._order, (_hash(b"meshd probe", host), host))
+        del self._order[place], self._ids[place]
 
     def target(self, period: int) -> HostId | None:
         """Return the host that this host probes in ``period``, or None if it is alone."""
