@@ -170,10 +170,9 @@ class Notices:
             winner = network if network is not None and network.dead else cluster.store.lookup(lost.key)
         if winner is None or (wanted := describe.settings(lost)) == describe.settings(winner):
             return None
-        if heir is None and edits.is_live_rule(winner):
-            # The rule's history may have arrived after the rule, and show that it builds on the removal.
-            if not edits.overrules(rulehistory.joined(cluster, winner), lost):
-                return None
+        is_rule = heir is None and edits.is_live_rule(winner)
+        if is_rule and not edits.overrules(rulehistory.joined(cluster, winner), lost):
+            return None  # the rule's history has arrived late, and shows that it builds on the removal
         subject = describe.subject(lost, getattr(network and network.body, "name", "(unknown)"))
         mine, theirs = describe.contrast(wanted, describe.settings(winner))
         if isinstance(winner.body, Removed) and winner.key != lost.key:

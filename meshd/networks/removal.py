@@ -82,7 +82,7 @@ def _told(tables: Tables, using: Counter[HostId]) -> list[str]:
 
 
 def _removal(tables: Tables, item: Item) -> Item:
-    """Build the tombstone for an operator's removal or a merge. It shows other hosts which edits this host knew."""
+    """Build the tombstone for an operator's removal or a merge. It shows which edits this host knew."""
     stored = (each for kind in edits.CONTENTS for each in tables.store.all(kind))
     contents = [each for each in stored if getattr(each.body, "network", None) == item.id]
     tombstone = msgspec.structs.replace(_tombstone(item), version=edits.network_removal(item, tables.me))

@@ -1,8 +1,8 @@
 """Records which versions a live rule builds on, so that a concurrent removal is known to have lost. No I/O.
 
 Other edits list those versions in their own record (state/edits.py). A live rule cannot, because earlier
-versions of meshd ignore a rule with a field that they do not know. So its list is a record of its own, with the
-rule's id and version. A rule that replaced nothing needs none.
+versions of meshd ignore a rule with a field that they do not know. So its list is a record of its own,
+with the rule's id and version. A rule that replaced nothing needs none.
 """
 
 from meshd.model import Item, Kind, RuleHistory
