@@ -57,8 +57,8 @@ def test_the_manuals_wireguard_go_carries_an_encrypted_network(lan: BootedLan) -
     if wireguard.in_kernel():
         pytest.skip("needs a kernel without WireGuard")
     first, second = lan.hosts
-    advice = "start wireguard-go: see Encryption in docs/networks.md"
-    documented = re.search(r"apt install wireguard-go\n(.*\n.*)", (ROOT / "docs/networks.md").read_text())
+    advice = "start wireguard-go: see docs/routing.md#wireguard-go"
+    documented = re.search(r"apt install wireguard-go\n(.*\n.*)", (ROOT / "docs/routing.md").read_text())
     assert documented is not None
 
     def start_wireguard_go(host: BootedHost) -> None:

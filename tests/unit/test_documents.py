@@ -65,7 +65,7 @@ def test_every_link_leads_to_a_heading(page: Path) -> None:
 
 
 def test_the_readme_links_every_page() -> None:
-    linked = {(ROOT / name).name for name in re.findall(r"\]\(([\w./]+\.md)\)", README.read_text())}
+    linked = {(ROOT / name).name for name in re.findall(r"\]\(([\w./-]+\.md)\)", README.read_text())}
     assert {page.name for page in MANUAL} - {"README.md"} <= linked
 
 

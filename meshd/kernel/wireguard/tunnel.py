@@ -177,7 +177,7 @@ def _is_ours(seen: linkdump.LinkInfo) -> bool:
 
 GET_WIREGUARD = (
     "use a kernel that has WireGuard (modprobe wireguard), or start wireguard-go: "
-    "see Encryption in docs/networks.md"
+    "see docs/routing.md#wireguard-go"
 )
 HINTS = {
     errno.EOPNOTSUPP: GET_WIREGUARD,

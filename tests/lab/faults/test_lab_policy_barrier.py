@@ -244,7 +244,7 @@ def test_endpoints_stay_closed_without_the_policys_own_table_while_the_daemon_is
 
 
 def test_a_rollback_keeps_the_allowed_traffic_and_the_manuals_step_removes_the_barrier(lab2, make_site):
-    manual = (Path(__file__).parents[3] / "docs/install.md").read_text()
+    manual = (Path(__file__).parents[3] / "CHANGELOG.md").read_text()
     step = re.search(r"^    for device in .*?meshd_handover.*?$", manual, re.MULTILINE | re.DOTALL)[0]
     site = make_site()
     host = site.one
