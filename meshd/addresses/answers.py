@@ -58,7 +58,10 @@ def _namings(tables: Tables, grants: Iterable[bytes]) -> Iterator[News]:
     """
     book = tables.grants
     for network in {grant.network for grant in map(book.grant, grants) if grant is not None}:
-        for grant in map(book.grant, book.namings(network)[-NAMINGS_ALONG:]):
+        # The book also has appointments that are still being written. If one came back from a peer before
+        # it is stored, this host would conclude that it has lost state.
+        stored = [key for key in book.namings(network) if tables.store.get(Kind.GRANT, key) is not None]
+        for grant in map(book.grant, stored[-NAMINGS_ALONG:]):
             if grant is not None and grant.parent != NO_PARENT:
                 yield news(grant_item(grant))
 

@@ -324,6 +324,8 @@ async def name_successors(cluster: Cluster) -> None:
     for network in _networks(cluster):
         while (item := due(network)) is not None:
             known = book.sound_ones(network)
+            if any(cluster.store.get(Kind.GRANT, key) is None for key in known):
+                break  # a grant that is still being written must not leave this host; try at the next call
             if silent := await _lacking(cluster, _grant(item).successors, known):
                 hosts -= silent
                 continue

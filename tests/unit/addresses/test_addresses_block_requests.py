@@ -120,6 +120,14 @@ async def test_before_an_answer_go_the_last_two_namings_and_of_one_address_the_n
     ]
 
 
+async def test_a_naming_that_is_not_on_disk_yet_is_not_sent_along(hosts):
+    one, two, *_ = hosts
+    _, first = one.grants.block_of(NET, 0)
+    one.grants.add(grant_item(Grant(NET, 0, 1, one.me, one.me, first.grant, (b"x" * 16,))))
+    await answers.answer(one, two.me, BlockAsk(7, NET, 2, exact=True, start=8))
+    assert one.said == [("host2", [BlockAnswer(7, tuple(one.disk.batches[-1]))])]
+
+
 async def test_only_hosts_that_lack_grants_are_asked_again_twice_a_second_about_sixteen(
     hosts, autojump_clock
 ):
