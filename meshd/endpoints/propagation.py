@@ -21,6 +21,7 @@ from meshd.swim.members import State
 
 WAIT_S = 0.5  # a wait ends when no host has answered for this long
 RETRY_S = 0.1  # the requests are repeated when no host has answered for this long, since one may be lost
+RETRY_HOSTS = 16  # more silent hosts than this are busy rather than unlucky, so they are asked less often
 LOOK_S = 0.002  # first interval for polling the local bridge port; doubles each time
 
 
@@ -79,7 +80,7 @@ class Propagation:
             with trio.move_on_after(patience_s) as patience:
                 await self._until_port_passes(endpoint)
                 while silent:
-                    with trio.move_on_after(RETRY_S) as lull:
+                    with trio.move_on_after(RETRY_S * max(1, len(silent) / RETRY_HOSTS)) as lull:
                         await wait.answered.acquire()
                         patience.deadline = trio.current_time() + patience_s
                     if lull.cancelled_caught:

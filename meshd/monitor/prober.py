@@ -58,7 +58,7 @@ class Prober:
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
-        self._schedule = Schedule()
+        self._schedule = Schedule(cluster.me)
         self._networks: dict[Path, list[NetworkId]] = {}  # the networks that use each path
         self._stale = True  # whether the paths that are in use must be recomputed
         # A counter that makes successive tests of a path use different networks.

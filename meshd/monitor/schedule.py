@@ -9,9 +9,9 @@ from typing import NamedTuple
 
 from meshd.model import HostId
 
-# The most new paths tested per round. This limits the burst of probes when a host attaches its first endpoint
-# in a large cluster.
-NEW_PER_ROUND = 32
+# The most new paths tested per round. A host's first endpoint or a published service makes a path to every
+# other host new, and the tests must not delay the work that the operator is waiting for.
+NEW_PER_ROUND = 8
 
 
 class Path(NamedTuple):
@@ -24,7 +24,8 @@ class Path(NamedTuple):
 class Schedule:
     """The paths to test, in the order in which they are due."""
 
-    def __init__(self) -> None:
+    def __init__(self, me: HostId) -> None:
+        self._me = me
         self._new: dict[Path, None] = {}
         # The paths that have been tested before, least recently tested first.
         self._known: dict[Path, None] = {}
@@ -37,7 +38,9 @@ class Schedule:
     def update(self, paths: Set[Path]) -> None:
         """Replace the paths to test with ``paths``. Those that were not tested before count as new."""
         self._known = {path: None for path in self._known if path in paths}
-        self._new = dict.fromkeys(sorted(paths - self._known.keys()))
+        # Start after this host's own id, so that the hosts do not all test the same peer at once.
+        new = sorted(paths - self._known.keys(), key=lambda path: (path.host < self._me, path))
+        self._new = dict.fromkeys(new)
 
     def retest(self, paths: Collection[Path]) -> None:
         """Schedule these paths for an immediate test, like new paths."""

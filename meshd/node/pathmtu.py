@@ -17,6 +17,9 @@ from meshd.swim.outbox import drain
 # The minimum interval between starting to measure two paths. With 1,500-byte probes that is 120 kbit/s, and
 # 1,000 hosts take 100 s.
 MTU_PROBE_GAP_S = 0.1
+# All hosts learn of a new one at the same moment. If there are more than this many, each waits for a random
+# time, so that the new host is not swamped with handshakes while it starts.
+PROBED_AT_ONCE = 16
 MTU_PROBE_TIMEOUT_S = 0.3  # the same timeout as for a direct ping (swim/probe.py)
 # A packet size counts as too large after this many unanswered probes.
 MTU_PROBE_TRIES = 3
@@ -156,7 +159,7 @@ class PathMtu:
         if self._theirs.get(host, 0) != mtu:
             self._theirs[host] = mtu
             if host in self._peers:
-                self._hurry(host, now)
+                self._hurry(host, now + self._stagger())
 
     def add(self, peer: HostId, address: Address, now: float) -> None:
         """Measure the path to a live peer soon, if it is new or has moved."""
@@ -164,7 +167,7 @@ class PathMtu:
             self._turns.append(peer)
         if self._peers.get(peer) != address:
             self._peers[peer] = address
-            self._hurry(peer, now)
+            self._hurry(peer, now + self._stagger())
 
     def remove(self, peer: HostId) -> None:
         """Forget the path to a peer that is not alive any more."""
@@ -210,6 +213,11 @@ class PathMtu:
         return drain(self._changed)
 
     # --- scheduling measurements ----------------------------------------------------------------------------
+    def _stagger(self) -> float:
+        """Return a delay that spreads all hosts' first probes of a peer to one per MTU_PROBE_GAP_S."""
+        excess = len(self._peers) - PROBED_AT_ONCE
+        return self._rng.random() * excess * MTU_PROBE_GAP_S if excess > 0 else 0.0
+
     def _hurry(self, peer: HostId, now: float) -> None:
         self._soon[peer] = None
         self._rounds.pop(peer, None)

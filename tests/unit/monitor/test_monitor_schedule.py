@@ -10,7 +10,7 @@ def paths(hosts, transports=(False,)):
 
 
 def established(wanted):
-    schedule = Schedule()
+    schedule = Schedule(bytes(16))
     schedule.update(wanted)
     while schedule.take_new():
         pass
@@ -23,6 +23,15 @@ def test_new_paths_are_tested_once_in_bounded_bursts():
     first, second = schedule.take_new(), schedule.take_new()
     assert (len(first), len(second), schedule.has_new) == (NEW_PER_ROUND, 5, False)
     assert {*first, *second} == paths(3 + NEW_PER_ROUND + 5) - paths(3)
+
+
+def test_hosts_start_their_tests_with_different_peers():
+    everyone, firsts = paths(3 * NEW_PER_ROUND), set()
+    for own in everyone:
+        schedule = Schedule(own.host)
+        schedule.update(everyone - {own})
+        firsts.add(schedule.take_new()[0])
+    assert firsts == everyone
 
 
 @pytest.mark.parametrize("hosts", [1, 15, 1000])
