@@ -32,7 +32,7 @@ def ruleset() -> Ruleset:
         # This nftables set holds the probes' destination MAC while this host expects probes, and is empty
         # otherwise.
         "probed": SetSpec("bridge", key=("ether_addr",)),
-        "arrived": SetSpec("bridge", key=("ether_addr",), learned=True, size=8192, timeout_s=REMEMBERED_S),
+        "arrived": SetSpec("bridge", key=("ether_addr",), learned=True, timeout_s=REMEMBERED_S),
     }
     return Ruleset("probes", sets, {"bridge": CHAINS}, from_records=False)
 

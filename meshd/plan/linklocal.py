@@ -22,7 +22,7 @@ from meshd.plan.elements import Element, Elements, data, device, element, key_fi
 RULES = """\
 	set m_claim_rates {
 		type ether_addr
-		size 65535
+		size 65536
 		flags dynamic,timeout
 		timeout 3h
 	}
