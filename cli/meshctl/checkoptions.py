@@ -9,10 +9,10 @@ from meshctl.group import together
 
 _SETTINGS = {
     "host": ("NAME", "Send this Host header and TLS server name with an http or https check."),
-    "timeout": ("DURATION", "How long a check waits for an answer. Default: 1s."),
-    "interval": ("DURATION", "The time from the start of one check to the next. Default: 1s."),
-    "failures": ("COUNT", "Failures in a row that make a backend unhealthy. Default: 2."),
-    "successes": ("COUNT", "Successes in a row that make a backend ready. Default: 1."),
+    "timeout": ("DURATION", "How long a check waits for an answer.  [default: 1s]"),
+    "interval": ("DURATION", "The time from the start of one check to the next.  [default: 1s]"),
+    "failures": ("COUNT", "Failures in a row that make a backend unhealthy.  [default: 2]"),
+    "successes": ("COUNT", "Successes in a row that make a backend ready.  [default: 1]"),
 }
 
 options = together(

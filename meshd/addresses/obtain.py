@@ -101,8 +101,8 @@ async def wait(cluster: Cluster, unconfirmed: Unconfirmed) -> None:
         raise Unavailable(
             f"{unconfirmed.what}: {named}, which may inherit it, must first store the grant on disk, "
             "because a member runs an earlier version of meshd",
-            f"bring {named} back, or attach on a host that already has addresses; if {missing[0]} is off "
-            f"for good: {shell.forget(missing[0])}",
+            f"bring {named} back, or attach on a host that already has addresses; if {missing[0]} is "
+            f"permanently off: {shell.forget(missing[0])}",
         )
 
 

@@ -82,7 +82,8 @@ async def _begin(cluster: Cluster, network: NetworkId, place: int) -> None:
         name = cluster.host_name(host)
         raise Unavailable(
             f"host {name}, which created the network and grants unpaired addresses, is not alive",
-            f"bring {name} back, or omit --ip for one IP family; if it is off for good: {shell.forget(name)}",
+            f"bring {name} back, or omit --ip for one IP family; "
+            f"if it is permanently off: {shell.forget(name)}",
         )
 
 
@@ -113,7 +114,8 @@ async def _split(to: Recipient, index: int) -> None:
             what = f"{told} belong to host {name}, which is not alive"
             raise Unavailable(
                 what,
-                f"choose another address, or bring {name} back; if it is off for good: {shell.forget(name)}",
+                f"choose another address, or bring {name} back; "
+                f"if it is permanently off: {shell.forget(name)}",
             )
     key = split_grant(cluster.grants, network, index)
     if key is None:

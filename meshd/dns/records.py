@@ -63,7 +63,7 @@ def read_name(text: str) -> str:
     name = text.lower().rstrip(".").removesuffix(f".{DOMAIN}")
     if len(name) > NAME_MAX or not all(map(LABEL.fullmatch, name.split("."))):
         raise BadRequest(
-            f"name: {text[:80]!r} is no host name",
+            f"name: {text[:80]!r} is not a valid host name",
             f"labels of 1 to 63 letters, digits, '-' and '_', joined by dots, {NAME_MAX} in all",
         )
     return name

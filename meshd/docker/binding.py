@@ -81,7 +81,7 @@ def network_of(tables: Tables, docker_id: str) -> Item | None:
     if binding is None:
         raise NotFound(
             f"meshd has no record of Docker network {short_id}: "
-            "meshd's state on this host is newer than that network",
+            "meshd's state on this host was lost, or restored from a backup",
             f"docker network rm {short_id}, then recreate it",
         )
     if binding.request:

@@ -51,7 +51,7 @@ class Installation(msgspec.Struct, frozen=True):
         root = Path(os.path.realpath(self.DockerRootDir.replace("\0", ""), strict=True))
         for found in (root.lstat(), (root / "containers").lstat()):
             if found.st_uid not in (0, os.geteuid()) or found.st_mode & (stat.S_IWGRP | stat.S_IWOTH):
-                raise PermissionError(f"others than root can write to {root}")
+                raise PermissionError(f"users other than root can write to {root}")
         return msgspec.structs.replace(self, DockerRootDir=str(root))
 
     def containers(self) -> list["ContainerFiles"]:

@@ -224,5 +224,5 @@ async def _settle_lost(cluster: Cluster) -> None:
             await take_over(cluster, found, item_of(cluster, id_))
             continue
         await originals.hand_over(cluster, id_)
-        log.info("endpoint released: no trace of it on this host", endpoint=text_id(id_))
+        log.info("endpoint released: its device no longer exists", endpoint=text_id(id_))
         await detach(cluster, id_)

@@ -21,7 +21,7 @@ ENDPOINT_FILTERS = (
     Query("network", "Only endpoints on the network with this name or id."),
     Query("host", "Only endpoints on the host with this name or id."),
     Query("netns_cookie", "Only this host's endpoints in the namespace with this SO_NETNS_COOKIE."),
-    Query("boot_id", "The boot that the cookie belongs to. The default is the current one."),
+    Query("boot_id", "The boot id to which netns_cookie belongs. The default is the current one."),
 )
 
 

@@ -29,7 +29,7 @@ async def shadowed(cluster: Cluster) -> Alarm | None:
     if not told:
         return None
     return SHADOWED(
-        "published ports hide sockets on this host, which receive no traffic: "
+        "published ports take the traffic of other programs' sockets on this host: "
         f"{text_first(told, PEERS_NAMED_MAX)}",
         "move that service to another port (find it with ss -lntup), "
         "or reattach the endpoint without that --publish",

@@ -143,7 +143,7 @@ class EndpointView:
     def _host(self, host: HostId) -> tuple[str, str, str]:
         member = self._cluster.members.get(host)
         failed = member is not None and member.state == State.FAILED
-        why = "its host is failed" if failed else ""
+        why = "its host has failed" if failed else ""
         found = self._hosts[host] = self._cluster.bare_name(host), text_id(host), why
         return found
 

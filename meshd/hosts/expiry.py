@@ -32,9 +32,7 @@ class Expiry:
         if old == cluster.aged:
             return
         for host in sorted(old - cluster.aged):
-            log.info(
-                "forwarding entries of a failed host expired", host=cluster.bare_name(host), id=text_id(host)
-            )
+            log.info("FDB entries of a failed host expired", host=cluster.bare_name(host), id=text_id(host))
             cluster.events.publish("rows-aged", host=cluster.bare_name(host), id=text_id(host))
         cluster.aged = old
         cluster.reprogram(None)

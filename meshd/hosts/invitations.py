@@ -118,7 +118,7 @@ async def admit(cluster: Cluster, event: JoinAsked) -> None:
                 await cluster.commit(records)
             refusal = gate.judge(applicant, cluster.wall_ms())
             log.info(
-                "a host joined with an invitation", id=text_id(applicant.host), at=str(event.source),
+                "a host presented a join token", id=text_id(applicant.host), at=str(event.source),
                 token=token_id(applicant.token), refused="" if refusal is None else refusal.name.lower(),
             )  # fmt: skip
             cluster.node.admit(applicant, event.source, cluster.now(), cluster.wall_ms())

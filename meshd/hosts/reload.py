@@ -148,9 +148,11 @@ def _keyring_notes(cluster: Cluster, path: str, named: keys.Keyring) -> list[str
         return []
     unused = [f"{key.id:04x}" for key in named.keys if live.get(key.id) != key]
     names = ", ".join(unused)
-    what = f"has key {names}, which this host does not use" if unused else "is not the ring in use"
+    what = f"has key {names}, which this host does not use" if unused else "differs from the keyring in use"
     state_dir = cluster.settings.host.state_dir
-    why = f"the live ring is stored in {state_dir}, and this file only seeds it at the first start"
+    why = (
+        f"the current keyring is stored in {state_dir}, and this file only initialises it at the first start"
+    )
     return [f"{path} {what}: {why}"]
 
 

@@ -192,7 +192,7 @@ def _fdb(
             if expected is None or not _cross_off(expected.fdb, key, target):
                 fdb[key] = target
         elif target is not None:
-            _foreign(found, "fdb", _fdb_text(key, row), "is a second address for one MAC")
+            _foreign(found, "fdb", _fdb_text(key, row), "is a second destination for the same MAC")
         elif not _fdb_is_the_kernels(row, own_macs):
             _foreign(found, "fdb", _fdb_text(key, row))
 

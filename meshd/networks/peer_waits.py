@@ -43,7 +43,7 @@ async def check_fresh(cluster: Cluster) -> None:
         # Put the advice in the message: a peer that asked for addresses receives the message but no hint.
         raise Unavailable(
             f"{cluster.host_name(cluster.me)} has not reached {text_first(missing, 1)} since it rebooted, so "
-            f"its state may be outdated; start {missing[0]}, or if it is off for good: "
+            f"its state may be outdated; start {missing[0]}, or if it is permanently off: "
             + shell.forget(missing[0])
         )
 
@@ -68,7 +68,7 @@ def not_taken_over(cluster: Cluster, what: str) -> Unavailable:
     if hosts := absent(cluster):
         return Unavailable(
             f"{what}; the takeover of its addresses waits for {text_first(hosts, HOSTS_NAMED)}",
-            f"start {hosts[0]}; if it is off for good: {shell.forget(hosts[0])}",
+            f"start {hosts[0]}; if it is permanently off: {shell.forget(hosts[0])}",
         )
     return Unavailable(
         f"{what}; its addresses have not been taken over yet",

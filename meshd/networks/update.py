@@ -152,7 +152,7 @@ def reachable_opener(cluster: Cluster, item: Item) -> HostId:
         raise Unavailable(
             f"host {name}, which adds subnets to network {network}, is not alive; nothing was changed",
             f"bring {name} back: only that host can add subnets, so that no address is ever allocated "
-            f"twice; if it is off for good: {shell.forget(name)}",
+            f"twice; if it is permanently off: {shell.forget(name)}",
         )
     return opener
 

@@ -290,7 +290,8 @@ def imagined_note(outcomes: Iterable[Outcome]) -> str:
     if not names:
         return ""
     return (
-        f"no endpoint matches {' or '.join(sorted(names))}, so it was judged as an endpoint with nothing else"
+        f"no endpoint matches {' or '.join(sorted(names))}, so the verdict is for a new endpoint "
+        "with only that name or those labels"
     )
 
 

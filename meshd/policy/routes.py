@@ -21,7 +21,7 @@ TEST = (
     Query("from", "The selector of the side that opens the connection.", required=True),
     Query("to", "The selector of the other side.", required=True),
     Query("port", "PORT[-PORT][/udp|/sctp], icmp or PROTOCOL/ip. By default, all traffic."),
-    Query("network", "The network, if the two selectors leave it open."),
+    Query("network", "The network, if the two selectors share several."),
 )
 FUTURE = Query("future", "1: a selector may stand for an endpoint that is not running.", SWITCH)
 

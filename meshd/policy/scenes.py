@@ -153,7 +153,7 @@ def _question(
     if len(found) != 1:
         choices = " or ".join(sorted(f"--network {cluster.networks.shown(id_)}" for id_ in found))
         raise Conflict(
-            f"the network of {source} and {destination} is not clear", f"add {choices or '--network'}"
+            f"cannot tell which network {source} and {destination} are on", f"add {choices or '--network'}"
         )
     (id_,) = found
     if not future and (absent := unmatched(ends, scenes[id_].endpoints, scenes[id_].policy.services)):

@@ -111,7 +111,7 @@ async def answer_connections(cluster: Cluster, asked: _Question) -> int:
     """Count the open connections that this host's DNAT has directed to an endpoint."""
     endpoint = _endpoint(cluster, asked.endpoint)
     if asked.draining and not endpoint.draining:
-        raise Unavailable(f"it has not learnt yet that {endpoint.name} is draining")
+        raise Unavailable(f"it does not know yet that {endpoint.name} is draining")
     # Let the drain reach the kernel first. Otherwise a new connection could start after a count of zero.
     await cluster.part(DataPlane).settled()
     return await cluster.reconciler.in_kernel_thread(_count, frozenset(endpoint.ips))

@@ -203,7 +203,7 @@ def test_a_second_address_for_a_mac_is_foreign(host):
     host.run("bridge", "fdb", "append", key, "dev", VXLAN, "self", "dst", "192.0.2.2", "extern_learn")
     host.run("bridge", "fdb", "append", key, "dev", VXLAN, "self", "dst", "192.0.2.66", "extern_learn")
     found = dump(host)
-    assert [f.why for f in found.foreign] == ["is a second address for one MAC"]
+    assert [f.why for f in found.foreign] == ["is a second destination for the same MAC"]
     assert len([k for k in found.ours.fdb if k.mac.hex(":") == key]) == 1
 
 

@@ -78,7 +78,7 @@ endpoint_options = together(  # shared by attach and run
     repeatable(
         "--allow",
         type=WORD,
-        metavar="WHAT",
+        metavar="TRAFFIC",
         # None omits the field from the request, because older daemons do not know it.
         callback=lambda _context, _option, given: given or None,
         text="Allow traffic that is blocked by default: forwarding, router-advertisements or dhcp-server.",

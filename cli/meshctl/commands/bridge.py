@@ -65,7 +65,7 @@ def port() -> None:
 
 @port.command()
 @click.argument("bridge", metavar="BRIDGE", type=WORD)
-@click.argument("interface", metavar="IF", type=WORD)
+@click.argument("interface", metavar="INTERFACE", type=WORD)
 @click.option(
     "--confirm-within",
     "within_s",
@@ -76,7 +76,7 @@ def port() -> None:
 )
 @click.pass_obj
 def add(invocation: Invocation, bridge: str, interface: str, within_s: float) -> None:
-    """Add the host interface IF to BRIDGE as a port.
+    """Add INTERFACE to BRIDGE as a port.
 
     The bridge takes over the interface's MAC, addresses and routes. Open connections are not interrupted.
     """
@@ -97,10 +97,10 @@ def add(invocation: Invocation, bridge: str, interface: str, within_s: float) ->
 
 @port.command("rm")
 @click.argument("bridge", metavar="BRIDGE", type=WORD)
-@click.argument("interface", metavar="IF", type=WORD)
+@click.argument("interface", metavar="INTERFACE", type=WORD)
 @click.pass_obj
 def remove(invocation: Invocation, bridge: str, interface: str) -> None:
-    """Remove the host interface IF from BRIDGE.
+    """Remove INTERFACE from BRIDGE.
 
     The interface regains its addresses and routes. Open connections are not interrupted.
     """

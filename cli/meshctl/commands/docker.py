@@ -138,7 +138,7 @@ def sync(ctx: click.Context, host: str | None) -> None:
     "--file",
     "path",
     type=click.Path(dir_okay=False, path_type=Path),
-    help="Docker's settings.  [default: the running dockerd's --config-file, or /etc/docker/daemon.json]",
+    help="Docker's configuration file.  [default: dockerd's --config-file, or /etc/docker/daemon.json]",
 )
 @click.pass_context
 def dns(ctx: click.Context, path: Path | None) -> None:

@@ -94,7 +94,7 @@ def inspect(ctx: click.Context, ids: tuple[str, ...]) -> None:
 @endpoint.command()
 @one_endpoint
 @click.option("--wait", is_flag=True, help="Wait until its TCP connections through services have ended.")
-@click.option("--timeout", type=DURATION, help="How long --wait waits before it fails.  [default: 60s]")
+@click.option("--timeout", type=DURATION, help="Time limit for --wait.  [default: 60s]")
 @click.pass_obj
 def drain(
     invocation: Invocation, /, name: str, wait: bool, timeout: float | None, **where: str | None

@@ -97,7 +97,7 @@ def leave(invocation: Invocation, yes: bool) -> None:
 def _leave_lines(found: dict[str, Any]) -> list[str]:
     lines = [f"transferred: {_handed(each)}" for each in found.get("handed_on") or []]
     if silent := found.get("unconfirmed"):
-        lines.append(f"not confirmed by {first_few(silent)}: they will find out from the other hosts")
+        lines.append(f"not confirmed by {first_few(silent)}: the other hosts will inform them")
     return [
         *lines,
         "this host has left the cluster and its daemon is stopping",

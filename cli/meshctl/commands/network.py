@@ -54,7 +54,7 @@ def network() -> None:
     "subnets",
     type=CIDR,
     multiple=True,
-    help="Subnet of the network, chosen automatically if omitted. Repeatable.  [default: drawn]",
+    help="Subnet of the network. Repeatable.  [default: a free subnet from the [pools] setting]",
 )
 @click.option(
     "--gateway", "gateways", type=IP, multiple=True, help="Gateway address. At most one per subnet."
@@ -87,13 +87,13 @@ def network() -> None:
     "--vni",
     type=VNI,
     metavar="ID",
-    help="VXLAN network identifier, chosen automatically if omitted.  [default: drawn]",
+    help="VXLAN network identifier.  [default: a free one]",
 )
 @click.option(
     "--parent",
     type=WORD,
-    metavar="IF",
-    help="Host interface for a macvlan or ipvlan network.  [default: that of the default route]",
+    metavar="INTERFACE",
+    help="Host interface for a macvlan or ipvlan network.  [default: the default route's interface]",
 )
 @click.option("--mode", type=WORD, metavar="MODE", help=MODES)
 @repeatable("--opt", "options", type=KEY_VALUE, text=OPTIONS)

@@ -90,13 +90,11 @@ def policy() -> None:
     type=WORD,
     help="Isolate only the endpoints with this name, service or labels.  [default: all]",
 )
+@click.option("--ingress", is_flag=True, help="Restrict incoming connections. This is the default.")
+@click.option("--egress", is_flag=True, help="Restrict outgoing connections.")
+@click.option("--audit", is_flag=True, help="Report the flows that would be denied, but drop nothing.")
 @click.option(
-    "--ingress", is_flag=True, help="Restrict the connections that they accept. This is the default."
-)
-@click.option("--egress", is_flag=True, help="Restrict the connections that they open.")
-@click.option("--audit", is_flag=True, help="Count what would be dropped, but drop nothing.")
-@click.option(
-    "--reject", is_flag=True, help="Fail denied TCP and UDP calls at once, instead of by a timeout."
+    "--reject", is_flag=True, help="Refuse denied TCP and UDP connections instead of dropping them."
 )
 @click.pass_obj
 def isolate(invocation: Invocation, /, select: str | None, reject: bool, **wanted: Any) -> None:
@@ -111,15 +109,15 @@ def isolate(invocation: Invocation, /, select: str | None, reject: bool, **wante
 
 @policy.command()
 @click.argument("network", type=NETWORK)
-@selector_option("--from", type=END, required=True, help="Who may connect.")
-@selector_option("--to", type=END, required=True, help="To whom.")
+@selector_option("--from", type=END, required=True, help="Source of the connections.")
+@selector_option("--to", type=END, required=True, help="Destination of the connections.")
 @click.option(
     "--except",
     "exceptions",
     type=WORD,
     metavar="CIDR",
     multiple=True,
-    help="Leave this address or range out of the selector internet. Repeatable.",
+    help="Exclude this address or range from `internet`. Repeatable.",
 )
 @click.option(
     "--port",
@@ -187,12 +185,12 @@ def rm(ctx: click.Context, ids: tuple[str, ...]) -> None:
     help="The port: 5432, 53/udp, 3868/sctp, 8000-8100, icmp for ping, or 47/ip.  [default: all]",
 )
 @click.option("--network", type=NETWORK, help="The network, if FROM and TO share several.")
-@click.option("--future", is_flag=True, help="Let a selector stand for an endpoint that is not running.")
+@click.option("--future", is_flag=True, help="Accept selectors that match no running endpoint.")
 @click.pass_context
 def test(
     ctx: click.Context, source: str, destination: str, port: str | None, network: str | None, future: bool
 ) -> None:
-    """Tell whether the policy lets FROM connect to TO, without sending a packet.
+    """Check whether the policy lets FROM connect to TO, without sending a packet.
 
     FROM and TO are selectors or addresses. The exit status is 0 if every such connection is allowed, and 1
     if any is denied, or if a selector matches no endpoint.
@@ -219,7 +217,7 @@ def _verdict_lines(found: Record) -> Iterator[str]:
 def denied(
     invocation: Invocation, choice: Choice, network: str | None, suggest: bool, since: float | None
 ) -> None:
-    """Show who tried to reach whom without a rule, on all hosts.
+    """List the flows that the policy denied, on all hosts.
 
     The verdict is "dropped", or "audit" if the packets were only counted. A flow stays listed after its
     container has ended, until the policy allows it or 35 days have passed. Review the output of --suggest

@@ -17,7 +17,7 @@ SHOWN = 5  # maximum number of hosts named in one line
 
 @click.command()
 @click.option("--verbose", "-v", is_flag=True, help="Show this host's full status.")
-@click.option("--dismiss", is_flag=True, help="Stop reporting changes that concurrent changes have replaced.")
+@click.option("--dismiss", is_flag=True, help="Clear the warnings about changes that another host overwrote.")
 @click.pass_obj
 def status(invocation: Invocation, verbose: bool, dismiss: bool) -> None:
     """Show the health of this host and the cluster.
@@ -101,7 +101,11 @@ def _details(found: dict[str, Any]) -> list[str]:
             ("endpoints", found.get("endpoints")),
             *([("services", found["services"])] if found.get("services") else []),
             ("kernel", drift),
-            *([("encryption", f"WireGuard by {whose}")] if (whose := found.get("encryption")) else []),
+            *(
+                [("encryption", f"WireGuard provided by {whose}")]
+                if (whose := found.get("encryption"))
+                else []
+            ),
             ("loop", _lag(found.get("loop") or {})),
             *(("checksums", _offload(device)) for device in found.get("offload") or []),
             ("primary key", (found.get("keys") or {}).get("primary")),

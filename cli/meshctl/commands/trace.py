@@ -34,7 +34,12 @@ LIMITS = {
 @click.command()
 @click.argument("source", type=ENDPOINT, metavar="FROM")
 @click.argument("target", type=ENDPOINT, metavar="TO")
-@click.option("--port", type=click.IntRange(1, 65535), help="Check that this TCP port accepts connections.")
+@click.option(
+    "--port",
+    type=click.IntRange(1, 65535),
+    metavar="PORT",
+    help="Check that this TCP port accepts connections.",
+)
 @click.option("--udp", is_flag=True, help="Send datagrams to the UDP port that --port names.")
 @click.pass_context
 def trace(ctx: click.Context, source: str, target: str, port: int | None, udp: bool) -> None:
@@ -51,7 +56,7 @@ def trace(ctx: click.Context, source: str, target: str, port: int | None, udp: b
 
     If several endpoints have the name, or a service has several backends, it tests each of them.
 
-    For a service, it lists the backends and why each is out, and tests the first TCP port by default.
+    For a service, it lists the backends and why any is unused, and tests the first TCP port by default.
 
     To test a published TCP port from outside the cluster, give the client's address as FROM, the host's
     address as TO, and --port. Then connect from the client while the host watches its packets.

@@ -90,7 +90,10 @@ def _device(client: Client, what: str) -> str:
     help="Interval between updates.",
 )
 @click.option(
-    "--times", type=click.IntRange(1), help="Exit after this many updates.  [default: run until q or Ctrl-C]"
+    "--times",
+    type=click.IntRange(1),
+    metavar="COUNT",
+    help="Exit after this many updates.  [default: run until q or Ctrl-C]",
 )
 @click.pass_obj
 def top(invocation: Invocation, every: float, times: int | None) -> None:

@@ -378,7 +378,7 @@ def main() -> int:
             story.say(f"   hint: {error.hint}")
         story.say(f"demo: step {story.step_number} failed")
         return 1
-    story.say(f"demo: all {story.step_number} steps held, {time.monotonic() - began:.1f} s", GREEN)
+    story.say(f"demo: all {story.step_number} steps passed, {time.monotonic() - began:.1f} s", GREEN)
     return 0
 
 

@@ -45,7 +45,7 @@ class _Difference(NamedTuple):
 
 def named(chain: Chain) -> Named:
     """Return the display name of meshd's rules in a forward chain."""
-    return NFT, f"accepts for our bridges in chain {chain}"
+    return NFT, f"accept rules for meshd's bridges in chain {chain}"
 
 
 class Openings:

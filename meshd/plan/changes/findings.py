@@ -16,8 +16,8 @@ WHY_ABSENT = "not in the kernel"
 WHY_NO_VETH = (
     "missing: its namespace or the device was deleted; the endpoint is released unless the device reappears"
 )
-WHY_STALE = "no record explains it"
-WHY_LOST = "an operator's bridge whose record was lost"
+WHY_STALE = "it belongs to no known network or endpoint"
+WHY_LOST = "a LAN bridge whose record was lost"
 
 _ABSENT = object()
 
@@ -58,7 +58,7 @@ def _missing(desired: Kernel, actual: Kernel) -> Iterator[tuple[Named, str]]:
     for kind in kinds.ON_DEVICES:
         yield from _otherwise(kind, desired, actual)
     if desired.firewall and desired.firewall != actual.firewall:
-        yield kinds.FIREWALL, "differs from what it should say" if actual.firewall else WHY_ABSENT
+        yield kinds.FIREWALL, "differs from the desired rules" if actual.firewall else WHY_ABSENT
     else:
         yield from _otherwise(kinds.ELEMENT, desired, actual)
 

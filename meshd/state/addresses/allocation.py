@@ -255,7 +255,7 @@ def _kept(space: IndexSpace, owned: list[Block], use: NetworkUse) -> list[int]:
 
 
 def _back(name: str) -> str:
-    return f"{name} back; if it is off for good: {shell.forget(name)}"
+    return f"{name} back; if it is permanently off: {shell.forget(name)}"
 
 
 def _exhausted(

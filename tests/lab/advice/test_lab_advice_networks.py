@@ -106,7 +106,7 @@ def test_a_service_behind_a_published_port_gets_its_traffic(operator, moved):
     web = operator.attach(host, "web", "--publish", "8080:8000")
     with closing(Server(host.ns, "local", 8080)):
         command = printed(
-            host, r"hide sockets .* \(find it with (.*)\), or reattach .* without that --publish"
+            host, r"take the traffic of .* \(find it with (.*)\), or reattach .* without that --publish"
         )
         assert re.search(r":8080 .*users:\(\(", run(host, command))
         answers(host, 8080, "web")

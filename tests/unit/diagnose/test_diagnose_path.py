@@ -220,7 +220,7 @@ def test_drops_in_a_busy_uplinks_queue_are_not_blamed_for_a_closed_port():
 
 @pytest.mark.parametrize(("chain", "blamed"), [("ip filter", True), ("ip6 filter", False)])
 def test_missing_accept_rules_are_blamed_only_in_the_paths_address_family(chain, blamed):
-    row = f"nft accepts for our bridges in chain {chain} FORWARD: missing"
+    row = f"nft accept rules for meshd's bridges in chain {chain} FORWARD: missing"
     here = {"rows": (row,), **seen(HERE, out_bare=Seen(frozenset({"arrives", "routed"})))}
     assert judge(broken(here)).verdict.endswith(row) == blamed
 

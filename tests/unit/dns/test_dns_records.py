@@ -42,7 +42,7 @@ async def test_what_has_no_such_name_is_said():
     "name", ["", "a b", "a..b", "-a", "a-", "a" * 64, "ä", "*.lan", ".".join(["a" * 50] * 5)]
 )
 def test_what_is_no_name_is_refused(name):
-    with pytest.raises(BadRequest, match="is no host name"):
+    with pytest.raises(BadRequest, match="is not a valid host name"):
         read_name(name)
 
 

@@ -176,7 +176,7 @@ SECOND = RingKey(7, b"s" * 32)
     ("keys", "notes"),
     [
         ((RING.primary, SECOND), []),
-        ((SECOND,), ["is not the ring in use"]),
+        ((SECOND,), ["differs from the keyring in use"]),
         ((RING.primary, RingKey(7, b"x" * 32)), ["has key 0007, which this host does not use"]),
     ],
 )

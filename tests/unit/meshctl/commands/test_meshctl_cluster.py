@@ -103,7 +103,7 @@ def test_leave_says_what_was_handed_on_and_who_did_not_confirm(daemon, meshctl):
     assert meshctl("leave").stdout.splitlines() == [
         "transferred: blue: 10.1.0.128 to 10.1.0.255 -> host1",
         "transferred: red: 10.2.0.7 -> host2",
-        "not confirmed by host1, host2: they will find out from the other hosts",
+        "not confirmed by host1, host2: the other hosts will inform them",
         "this host has left the cluster and its daemon is stopping",
         "if systemd starts it at boot: systemctl disable meshd",
     ]

@@ -72,7 +72,7 @@ def test_verbose_has_a_line_for_draining_and_encryption_where_there_is_any(daemo
         "networks:    4",
         "endpoints:   1",
         "kernel:      in sync",
-        "encryption:  WireGuard by the kernel",
+        "encryption:  WireGuard provided by the kernel",
         "loop:        - late, at worst - within a minute",
         "checksums:   untested: eth0",
         "checksums:   wrong: eth1, computed by the kernel; at host2",

@@ -462,7 +462,9 @@ def test_a_finding_names_the_row_as_bridge_and_ip_do():
         Finding("fdb", f"{row.mac.hex(':')} dev {VXLAN} self", "is dst 192.0.2.9, should be dst 192.0.2.2"),
         Finding("neigh", f"10.1.0.66 dev {BRIDGE}", "not in the kernel"),
     ]
-    assert result["stale"] == [Finding("addr", f"10.1.0.9/20 dev {BRIDGE}", "no record explains it")]
+    assert result["stale"] == [
+        Finding("addr", f"10.1.0.9/20 dev {BRIDGE}", "it belongs to no known network or endpoint")
+    ]
     assert result["foreign"] == [Finding("fdb", "x", "not marked")]
 
 

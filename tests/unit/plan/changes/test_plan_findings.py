@@ -18,7 +18,7 @@ from meshd.plan.objects import (
 from tests.plan_world import ip4
 
 IP, MAC = ip4("10.1.0.2"), b"\2\0\0\0\0\1"
-ABSENT, STALE = "not in the kernel", "no record explains it"
+ABSENT, STALE = "not in the kernel", "it belongs to no known network or endpoint"
 
 
 def tables(text, port=0):
@@ -38,7 +38,7 @@ def bridges(*names):
     ("want", "have", "missing", "stale"),
     [
         (tables("a", 80), Kernel(), [ABSENT], []),
-        (tables("a", 80), tables("b", 81), ["differs from what it should say"], []),
+        (tables("a", 80), tables("b", 81), ["differs from the desired rules"], []),
         (Kernel(), tables("a", 80), [], [STALE]),
         (tables("a", 80), tables("a"), [ABSENT], []),
         (tables("a"), tables("a", 80), [], [STALE]),

@@ -180,7 +180,7 @@ def test_an_owner_at_the_end_of_a_chain_is_asked_last():
         == "no free address of network blue is reachable: host1 has 9 free, host3 has 4 free"
     )
     assert failed.value.hint.endswith(
-        "or bring host1 back; if it is off for good: meshctl forget host1 --fenced"
+        "or bring host1 back; if it is permanently off: meshctl forget host1 --fenced"
     )
 
 
