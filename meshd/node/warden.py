@@ -28,6 +28,8 @@ from meshd.node.dismissal import Dismissal
 from meshd.node.events import AdmissionChanged, Changed, NodeEvent, Withdrawn
 from meshd.node.gate import Gate
 from meshd.node.ringkeys import RingKeys
+from meshd.node.sender import Sender
+from meshd.node.sync_status import SyncStatus
 from meshd.state.networks.revert import reverted
 from meshd.state.store import Store
 from meshd.swim.core import Swim
@@ -50,8 +52,6 @@ class _Node(Protocol):
     def emit(self, *events: NodeEvent) -> None: ...
     def merge(self, item: Item, source: HostId | None, now: float) -> None: ...
     def place(self, item: Item, now: float) -> None: ...
-    def send_at_once(self, host: HostId, item: Item, now: float) -> None: ...
-    def set_in_sync(self, in_sync: bool, now: float) -> None: ...
 
 
 class Warden:
@@ -67,9 +67,12 @@ class Warden:
         swim: Swim,
         sealer: Sealer,
         dismissal: Dismissal,
+        sender: Sender,
+        sync_status: SyncStatus,
     ) -> None:
         self._node, self._store, self._authority, self._gate = node, store, authority, gate
         self._ring, self._swim, self._sealer, self._dismissal = ring, swim, sealer, dismissal
+        self._sender, self._sync_status = sender, sync_status
         self._me = swim.me
         # The session of each host that has used the current ring key but is not admitted yet.
         self._newcomers: dict[HostId, bytes] = {}
@@ -158,7 +161,7 @@ class Warden:
         if body is None or item.id in self._sealer.expelled:
             return
         # Notify the expelled host, so that its daemon stops unless it has been tampered with.
-        self._node.send_at_once(item.id, self._notice(item, body), now)
+        self._sender.send_record_at_once(item.id, self._notice(item, body), now)
         self._sealer.expel(item.id)
         self._ring.forget_questions()
         self._mark_left(item.id, now)
@@ -253,7 +256,7 @@ class Warden:
         # The withdrawn record may have replaced a valid one that only peers still have. So delete no kernel
         # objects until this host has synced with them.
         if item.kind != Kind.ADMISSION:
-            self._node.set_in_sync(False, now)
+            self._sync_status.reset(now)
         left = self._store.get(Kind.MEMBER, item.id) if item.kind == Kind.FORGOTTEN else None
         if change.item is None and left is not None and left.version.counter == Rank.LEFT:
             # The invalid FORGOTTEN record had made the host count as "left". Mark the host as failed instead,

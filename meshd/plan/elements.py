@@ -254,7 +254,8 @@ def _ranges(kinds: tuple[str, ...], packed: bytes) -> str:
 _UNNAMED = ("fib saddr oifname", "ct zone", MSS)
 """nft has no name for these types, nor for raw packet fields, so their sets are declared with ``typeof``."""
 
-_LIKE = {"ifname": "iifname", "mark": "meta mark", "ether_addr": "ether saddr"}
+_LIKE = {"ifname": "iifname", "mark": "meta mark", "ether_addr": "ether saddr", "classid": "meta priority"}
+"""``typeof`` takes expressions, not the names of types: an expression for each type."""
 _LEARNED_SIZE = 65535
 
 

@@ -8,7 +8,6 @@ A chain must not be bound to a device, as chains of the netdev family are. Linux
 while the device is missing, so a ruleset that the operator has saved would not load at the next boot.
 """
 
-import re
 from collections.abc import Callable, Hashable, Mapping
 from contextlib import AbstractContextManager
 from typing import NamedTuple
@@ -20,8 +19,6 @@ from meshd.plan.elements import Element, Elements, SetSpec, Value
 
 Changes = dict[Element, bytes | None]
 """The new data of each changed nftables set element, or None if the element is no longer wanted."""
-
-_TYPEOF_CLASSID = re.compile(r"(typeof .* : )classid")  # typeof takes expressions, not the names of types
 
 OnAttach = Callable[[EndpointId, Endpoint, Attachment], AbstractContextManager[object]]
 
@@ -160,8 +157,7 @@ class Ruleset:
 
     def text(self, table: str) -> str:
         """Return the nft script that creates the tables under the name ``table``, with empty sets."""
-        text = "".join(
+        return "".join(
             f"table {family} {table} {{\n{''.join(elements.declarations(family, self.sets))}{chains}\n}}\n"
             for family, chains in self.chains.items()
         )
-        return _TYPEOF_CLASSID.sub(r"\1meta priority", text)

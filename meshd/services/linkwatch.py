@@ -10,9 +10,7 @@ import msgspec
 import structlog
 import trio
 
-from meshd.config import VANISHED_GRACE_S
-from meshd.endpoints import amend, reclaim
-from meshd.endpoints.detach import release_vanished
+from meshd.endpoints import amend
 from meshd.errors import MeshdError
 from meshd.model import HOST_NETNS, EndpointId
 from meshd.plan import names
@@ -89,13 +87,3 @@ class LinkWatch:
             if id_ in self._cluster.endpoints:
                 log.warning("interface state not recorded", error=error.what, seldom=True)
                 failed.append(id_)
-        else:
-            if link is Link.GONE:
-                self._cluster.background(self._release_later, id_)
-
-    async def _release_later(self, id_: EndpointId) -> None:
-        """Release an ended endpoint on time. Changing its record has restarted the reconciler's own count."""
-        cluster = self._cluster
-        await trio.sleep(VANISHED_GRACE_S)
-        if id_ in cluster.endpoints and cluster.endpoints[id_].link == Link.GONE:
-            await release_vanished(cluster, await reclaim.gone(cluster, [id_]))

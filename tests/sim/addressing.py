@@ -50,7 +50,7 @@ class Addressing:
     def allocates(self, host):
         node = host.node
         forgotten = node.dismissal.record is not None or host.store.get(Kind.FORGOTTEN, host.id) is not None
-        return not (forgotten or node._relearning)
+        return not (forgotten or node.sync_status.recovering)
 
     def grants(self, host):
         return self.allocates(host) and (host.released or not host.node.freshness.waiting_for(self.world.now))

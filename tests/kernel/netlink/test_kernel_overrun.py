@@ -11,7 +11,8 @@ from meshd.kernel.netlink.watch import Overrun, Watch
 from meshd.plan import names
 from meshd.plan.desired import desired
 from meshd.plan.objects import Link
-from meshd.runtime.reconcile import DUMP_AGAIN_S, Reconciler
+from meshd.runtime.reconcile import Reconciler
+from meshd.runtime.reconcile.schedule import DUMP_AGAIN_S
 from tests.kernel.layout import make_pair
 from tests.plan_world import BLUE, MARK, blue_on_two_hosts, id_of
 from tests.support.kernel import NoTunnels

@@ -14,7 +14,7 @@ from meshctl.lab import wires
 from meshctl.lab.cluster import Lab
 from meshctl.lab.host import Host, wait_for
 from meshd.node.core import ALONE_S
-from meshd.runtime.reconcile import DELETIONS_ASKED_S
+from meshd.runtime.reconcile.schedule import DELETIONS_ASKED_S
 from tests.lab.labtools import (
     STATE_FILES,
     Attached,

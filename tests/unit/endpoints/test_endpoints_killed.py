@@ -15,7 +15,7 @@ from meshd.networks.removal import remove_network
 from meshd.networks.update import NetworkUpdate, update_network
 from meshd.node.core import ALONE_S
 from meshd.plan.desired import desired
-from meshd.runtime.reconcile import DELETIONS_ASKED_S
+from meshd.runtime.reconcile.schedule import DELETIONS_ASKED_S
 from meshd.state.networks.request import NetworkRequest
 from tests.support.machine import Life, Machine, attaching, blue, blue_with_web
 

@@ -20,8 +20,10 @@ from meshd.model import (
     Version,
 )
 from meshd.node import Changed, FetchWanted, Node, PathChanged, StreamProbeWanted, SyncWanted, Trust
-from meshd.node.core import ALONE_S, FETCH_AGAIN_S, SYNCS_AT_ONCE
+from meshd.node.anti_entropy import SYNCS_AT_ONCE
+from meshd.node.fetches import FETCH_AGAIN_S
 from meshd.node.sync import SyncSession
+from meshd.node.sync_status import ALONE_S
 from meshd.spread.rings import RINGS
 from meshd.state.addresses.grants import grant_item
 from meshd.state.store import Store
@@ -399,7 +401,7 @@ def test_a_peer_that_differs_again_is_no_proof_of_being_in_sync(net):
     node.distrust("its disk is older than it was", net.now)
     b, c, same = b"b" * 16, b"c" * 16, node.store.digest
     for peer, digest, in_sync in ((b, same, False), (b, bytes(16), False), (c, same, False), (b, same, True)):
-        node._digest_seen(peer, digest, net.now)
+        node.anti_entropy.compare_digest(peer, digest, net.now)
         assert node.in_sync(net.now) == in_sync
 
 

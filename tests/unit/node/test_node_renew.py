@@ -15,7 +15,7 @@ def test_nothing_leaves_in_the_session_before(seed):
     node.underlay(1500, world.now)
     node.greetings.greet(world.hosts[2].address, world.now + 60)
     node.tick(world.now + 100)  # pings and probes are sealed, and have not left
-    assert node._datagrams
+    assert node._sender.datagrams
     node.renew("a test", world.now + 100)
     left = [datagram for datagram, _ in [*node.take_datagrams(), *node.take_probes()]]
     assert {datagram[SOURCE][:TAG_SIZE] for datagram in left} == {source_tags(node.sealer.session)[:TAG_SIZE]}

@@ -24,7 +24,7 @@ def test_two_hosts_that_answer_by_stream_alone_renew_the_session_unless_another_
     world = cluster(1, 4)
     node, (first, second, third) = world.hosts[0].node, [host.id for host in world.hosts[1:]]
     node.take_events()
-    node._unread(first, world.now)
+    node._note_tcp_only(first, world.now)
     node._dispatch(third, between, world.now)
-    node._unread(second, world.now)
+    node._note_tcp_only(second, world.now)
     assert any(isinstance(event, Renewed) for event in node.take_events()) == renewed

@@ -20,8 +20,9 @@ from meshd.plan.changes import ops
 from meshd.plan.changes.flapping import FIGHT_BACKOFF_S, FIGHT_REPAIRS_PER_MIN, FIGHT_WINDOW_S
 from meshd.plan.changes.rowevents import EntryEvent
 from meshd.plan.objects import FdbTarget, NeighKey
-from meshd.runtime.reconcile import DELETIONS_ASKED_S, DUMP_AGAIN_S, REFUSED_AGAIN_S
+from meshd.runtime.reconcile.schedule import DELETIONS_ASKED_S, DUMP_AGAIN_S, REFUSED_AGAIN_S
 from meshd.runtime.worker import Worker
+from meshd.state import readiness
 from tests.fake_kernel import refused
 from tests.plan_world import BLUE, OVERLAY, RED, A, B, C, id_of, ip4
 from tests.support.reconciling import FOREIGN_CHANGE, ROW, Coming, Rig, lose
@@ -179,7 +180,7 @@ async def test_a_deleted_row_that_nobody_wanted_is_nothing(rig, autojump_clock):
 async def test_multicast_neighbours_that_the_kernel_drops_are_nothing_however_many(
     rig, autojump_clock, monkeypatch
 ):
-    monkeypatch.setattr("meshd.runtime.reconcile.ROWS_PUT_BACK_MAX", 1)
+    monkeypatch.setattr("meshd.runtime.reconcile.listener.ENTRY_REPAIRS_MAX", 1)
     for number in range(9):
         row = NeighKey("mo11111111", bytes.fromhex("ff02") + number.to_bytes(14, "big"))
         rig.event(KernelEvent("neighbour", 7, "mo11111111", gone=True, row=row, told=EntryEvent(gone=True)))
@@ -213,7 +214,7 @@ async def test_a_row_that_cannot_be_put_back_alone_is_compared_and_still_a_repai
 async def test_more_rows_than_are_worth_it_one_by_one_are_left_to_a_comparison(
     rig, autojump_clock, monkeypatch
 ):
-    monkeypatch.setattr("meshd.runtime.reconcile.ROWS_PUT_BACK_MAX", 1)
+    monkeypatch.setattr("meshd.runtime.reconcile.listener.ENTRY_REPAIRS_MAX", 1)
     for key in [*rig.kernel.state.fdb, *rig.kernel.state.neigh]:
         lose(rig, key)
     await trio.sleep(2 * EVENT_SETTLE_S)
@@ -523,8 +524,8 @@ async def test_on_a_host_that_never_rests_the_difference_is_what_two_looks_find(
     dump = rig.kernel.dump
 
     def busy(mark, firewall="", expected=()):
-        rig.reconciler._marked += 1  # as an attach does, while the kernel is read
-        rig.reconciler._applied += 1
+        rig.reconciler._changes.scheduled += 1  # as an attach does, while the kernel is read
+        rig.reconciler._changes.applied += 1
         return dump(mark)
 
     rig.kernel.dump = busy
@@ -564,6 +565,21 @@ async def test_an_endpoint_that_is_attached_anew_is_not_released_for_the_link_th
     rig.kernel.plug(names.veth(web))
     rig.reconciler.changed(BLUE, web)
     assert rig.reconciler.vanished(trio.current_time()) == []
+
+
+async def test_recording_that_a_link_is_gone_does_not_postpone_the_release(rig, autojump_clock):
+    web = id_of("web")
+    del rig.kernel.state.links[names.veth(web)]
+    rig.event(KernelEvent("link", 5, names.veth(web), gone=True))
+    await trio.sleep(1)
+    due = trio.current_time() + VANISHED_GRACE_S
+    await trio.sleep(5)
+    rig.world.endpoints[web] = msgspec.structs.replace(
+        rig.world.endpoints[web], link=readiness.Link.GONE.value
+    )
+    rig.reconciler.changed(BLUE, web)
+    await rig.reconciler.settled()
+    assert (rig.reconciler.vanished(due), rig.reconciler.failures()) == ([web], {})
 
 
 async def test_a_device_that_went_with_its_parent_is_noticed_told_of_and_never_released_for_it(

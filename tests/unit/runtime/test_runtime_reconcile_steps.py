@@ -252,15 +252,15 @@ async def test_the_kernels_thread_gets_a_copy_of_all_endpoints_unless_single_one
 
 async def test_who_waits_for_a_slow_kernel_sleeps(rig, monkeypatch, autojump_clock):
     await rig.change()
-    Steps(monkeypatch).watch("turn", rig.reconciler, "in_kernel_thread", lambda _: trio.Event().wait())
+    Steps(monkeypatch).watch("turn", rig.reconciler, "in_kernel_thread", lambda *_: trio.Event().wait())
     with pytest.raises(trio.TooSlowError):
         await rig.change()
 
 
 async def test_who_waits_for_a_change_is_not_let_go_by_the_end_of_the_one_before(rig, autojump_clock):
-    async def slowly(work):
+    async def slowly(work, *args):
         await trio.sleep(2)
-        return work()
+        return work(*args)
 
     rig.reconciler.in_kernel_thread = slowly
     rig.reconciler.changed(RED)

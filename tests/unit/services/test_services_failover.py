@@ -6,7 +6,6 @@ from ipaddress import ip_address
 import pytest
 import trio
 
-from meshd.config import VANISHED_GRACE_S
 from meshd.errors import KernelError
 from meshd.monitor import frames
 from meshd.plan.changes.stale_flows import ConntrackEntry, TcpConnection
@@ -131,15 +130,6 @@ async def test_other_hosts_learn_within_a_second_that_a_container_has_ended(auto
         site.world.time += resets.REMEMBERED_S
         await site.one.part(DataPlane).recheck()
         assert site.refused() == 0
-
-
-async def test_an_ended_container_is_released_after_the_usual_grace(autojump_clock, monkeypatch):
-    async with running(monkeypatch) as site, trio.open_nursery() as site.world.nursery:
-        del site.two.kernel.links[site.web2.attachment.host_if]
-        await site.port_changed()
-        await trio.sleep(VANISHED_GRACE_S)
-        assert site.states() == {"web1": "ready"}
-        site.world.nursery.cancel_scope.cancel()
 
 
 async def test_an_interface_that_is_down_is_recorded_once_the_disk_allows(autojump_clock, monkeypatch):

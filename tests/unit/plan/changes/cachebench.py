@@ -30,8 +30,8 @@ class Bench:
 
     def check_counts(self):
         """What is counted with each change is what a walk over all would find."""
-        parts = self.cache._want.items()
-        assert self.cache._omitting == {id_: len(part.omitted) for id_, part in parts if part.omitted}
+        parts = self.cache.desired.parts.items()
+        assert self.cache.desired.omitted == {id_: len(part.omitted) for id_, part in parts if part.omitted}
 
     def compare(self, deletions=True, now=0.0):
         found = copy.deepcopy(self.kernel.state)

@@ -35,7 +35,7 @@ from tests.unit.plan.changes.cachebench import Bench, inspect, running
 def test_rows_that_the_kernel_holds_as_wanted_are_kept_once():
     bench = running()
     bench.compare()
-    (part,) = bench.cache._want.values()
+    (part,) = bench.cache.desired.parts.values()
     assert bench.cache.have.fdb == part.kernel.fdb
     assert {*map(id, bench.cache.have.fdb)} == {*map(id, part.kernel.fdb)}
 
@@ -95,7 +95,7 @@ def test_a_renamed_device_gets_its_name_back_and_keeps_all_that_is_on_it(device)
     assert bench.compare() == [ops.RenameLink("mine0", device)]
     assert bench.kernel.state == desired(bench.world.view())
     assert bench.cache.have == bench.kernel.state
-    assert bench.cache.vanished == {}
+    assert bench.cache.local.vanished == {}
 
 
 def test_after_a_restart_the_devices_of_a_network_that_is_not_known_stay_and_are_guarded():
@@ -160,7 +160,7 @@ def test_a_device_on_the_lan_that_was_renamed_before_it_was_moved_is_not_taken_f
     bench.compare()
     bench.kernel.rename(name, "mine0")
     assert bench.compare() == [ops.RenameLink("mine0", name)]
-    assert bench.cache.vanished == {}
+    assert bench.cache.local.vanished == {}
     assert bench.cache.have == bench.kernel.state == desired(bench.world.view())
 
 
@@ -297,11 +297,11 @@ def test_a_vanished_link_is_noticed_with_its_time_and_forgotten_when_it_is_back(
     bench.kernel.state.links.pop(names.veth(id_of("web")))
     bench.compare(now=10.0)
     bench.compare(now=20.0)
-    assert bench.cache.vanished == {id_of("web"): 10.0}
+    assert bench.cache.local.vanished == {id_of("web"): 10.0}
     assert bench.change(BLUE) == []
     bench.plug("web")
     bench.change(endpoints={BLUE: {id_of("web")}})  # attach says: the link is made anew
-    assert bench.cache.vanished == {}
+    assert bench.cache.local.vanished == {}
     assert bench.kernel.state == desired(bench.world.view())
 
 
@@ -408,7 +408,7 @@ def test_the_hosts_own_endpoint_brings_a_pair_that_is_made_like_any_device_and_g
     state.addrs = {addr: None for addr in state.addrs if addr.dev != far}
     state.fdb = {key: target for key, target in state.fdb.items() if key.dev != names.veth(own)}
     assert bench.compare()
-    assert bench.cache.vanished == {}
+    assert bench.cache.local.vanished == {}
     assert state == desired(world.view())
     world.release("self")
     bench.change(endpoints={BLUE: {own}}, deletions=False)
@@ -620,7 +620,7 @@ def cost_of_one(size):
         bench.world.endpoint(f"many{number}", BLUE, B, bytes((10, 1, 1 + number // 250, 1 + number % 250)))
     bench.compare()
     bench.world.endpoints = endpoints = Counted(bench.world.endpoints)
-    have, part = bench.cache.have, bench.cache._want[BLUE]
+    have, part = bench.cache.have, bench.cache.desired.parts[BLUE]
     have.fdb, have.neigh = Counted(have.fdb), Counted(have.neigh)
     part.kernel.fdb, part.kernel.neigh = Counted(part.kernel.fdb), Counted(part.kernel.neigh)
     part.claims, part.remote = Counted(part.claims), Counted(part.remote)
@@ -682,18 +682,18 @@ def cost_of_one_here(remotes, locals_):
         bench.plug(f"local{number}")
     bench.compare()
     assert bench.kernel.state == desired(bench.world.view())
-    have, part = bench.cache.have, bench.cache._want[BLUE]
+    have, part = bench.cache.have, bench.cache.desired.parts[BLUE]
     for kernel in (have, part.kernel):
         for of in ("links", "fdb", "neigh", "elements"):
             setattr(kernel, of, Counted(getattr(kernel, of)))
     part.claims, part.remote, part.ends = map(Counted, (part.claims, part.remote, part.ends))
-    part.local, bench.cache._plugged = Counted(part.local), Counted(bench.cache._plugged)
+    part.local, bench.cache.local.attachments = Counted(part.local), Counted(bench.cache.local.attachments)
     kernels_ = [
         getattr(kernel, of) for kernel in (have, part.kernel) for of in ("links", "fdb", "neigh", "elements")
     ]
     bench.world.endpoints = Counted(bench.world.endpoints)
     bench.world.attachments = Counted(bench.world.attachments)
-    counted = [*kernels_, part.claims, part.remote, part.ends, part.local, bench.cache._plugged]
+    counted = [*kernels_, part.claims, part.remote, part.ends, part.local, bench.cache.local.attachments]
     counted += [bench.world.endpoints, bench.world.attachments]
     costs = []
     for there in (True, False):
@@ -709,7 +709,7 @@ def cost_of_one_here(remotes, locals_):
         todo = bench.cache.change(view, set(), {BLUE: {id_}}, deletions=True)
         bench.cache.done(todo, bench.kernel.apply(todo))
         costs.append((len(todo), [m.visited for m in counted]))
-        assert bench.cache._want[BLUE] is part, "the network was not worked out anew"
+        assert bench.cache.desired.parts[BLUE] is part, "the network was not worked out anew"
     assert bench.kernel.state == desired(bench.world.view())
     return costs
 
@@ -729,7 +729,7 @@ def test_an_endpoint_costs_the_same_where_thousands_have_no_rows_since_their_hos
             for n in range(size)
         }
         bench.change(endpoints={BLUE: many})
-        part = bench.cache._want[BLUE]
+        part = bench.cache.desired.parts[BLUE]
         part.omitted = Counted(part.omitted)
         bench.change(endpoints={BLUE: {bench.world.endpoint("one", BLUE, B, "10.1.15.1")}})
         visited.append(part.omitted.visited)

@@ -94,10 +94,10 @@ def test_each_vanished_device_is_missing_until_its_own_endpoint_is_attached_agai
     for network, n in NETWORKS.items():
         bench.kernel.rename(names.bridge(network), f"mine{n}")
     bench.compare(now=5.0)
-    assert (bench.cache.vanished, counts(bench)) == (dict.fromkeys(every(2, 3, 4), 5.0), (6, 0))
+    assert (bench.cache.local.vanished, counts(bench)) == (dict.fromkeys(every(2, 3, 4), 5.0), (6, 0))
     assert bench.change(BLUE, RED) == []
     attach(bench, 2, 3)
-    assert sorted(bench.cache.vanished) == every(4)
+    assert sorted(bench.cache.local.vanished) == every(4)
 
 
 def test_each_refusal_is_shown_and_holds_up_no_other_until_its_endpoint_goes(bench):

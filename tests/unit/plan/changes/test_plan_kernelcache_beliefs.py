@@ -287,7 +287,7 @@ def test_only_a_wanted_device_of_a_container_vanishes_and_it_counts_as_missing()
     bench.kernel.apply([ops.DelLink(VETH)])
     bench.kernel.rename(BR, "mine0")
     bench.compare(now=5.0)
-    assert (bench.cache.vanished, counts(bench)[0]) == ({id_of("web"): 5.0}, 1)
+    assert (bench.cache.local.vanished, counts(bench)[0]) == ({id_of("web"): 5.0}, 1)
     bench.world.release("web")
     changed(bench, "web")
     assert bench.kernel.state == desired(bench.world.view())
@@ -298,10 +298,10 @@ def test_an_endpoint_whose_card_went_is_an_orphan_until_it_is_attached_again():
     del bench.kernel.state.links[attach_to_lan(bench, "job", "10.9.0.2")]
     for devices, orphans in (({2: "eth0"}, []), (None, [id_of("job")])):
         bench.cache.compare(bench.world.view(), Kernel(), 0.0, deletions=True, devices=devices)
-        assert [*bench.cache.orphans] == orphans
-    assert [one.why for one in inspect(bench)["missing"]] == [*bench.cache.orphans.values()]
+        assert [*bench.cache.local.orphans] == orphans
+    assert [one.why for one in inspect(bench)["missing"]] == [*bench.cache.local.orphans.values()]
     attach_to_lan(bench, "job", "10.9.0.2")
-    assert bench.cache.orphans == {}
+    assert bench.cache.local.orphans == {}
     assert_settled(bench)
 
 
