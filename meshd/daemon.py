@@ -19,13 +19,11 @@ import trio
 
 from meshd import housekeeping, startup
 from meshd import log as logging
-from meshd.addresses.confirmations import Confirmations
 from meshd.alarms import AlarmKind
 from meshd.api import metricsport, server
 from meshd.bridges import ports
 from meshd.cni.server import open_cni
 from meshd.config import PROBE_PERIOD_S, Settings
-from meshd.dns.server import Resolver
 from meshd.docker import binding
 from meshd.docker.dnsproxies import DnsProxies
 from meshd.docker.server import DockerServer
@@ -33,9 +31,7 @@ from meshd.endpoints import adopt, detach, lan
 from meshd.errors import MeshdError, Unavailable
 from meshd.hosts import invitations, ownaddress, rollback
 from meshd.hosts.health import status_line, update_status_line
-from meshd.hosts.own_record import OwnRecord
 from meshd.hosts.reload import reload
-from meshd.hosts.seeds import Seeds
 from meshd.http import activation
 from meshd.http.activation import PassedSockets
 from meshd.kernel.namespace import Namespace
@@ -106,26 +102,28 @@ async def _run(settings: Settings, source: Path) -> bool:
         host = startup.load(settings, stack)
         place = await startup.find_place(settings, host, namespace, stack)
         host = await startup.replace_cloned_identity(settings, host, place, stack)
-        cluster = startup.connect(settings, source, host, place, namespace, watch, watchdog)
+        daemon = startup.connect(settings, source, host, place, namespace, watch, watchdog)
+        cluster = daemon.cluster
         gc.freeze()  # the loaded objects are long-lived, so the collector can skip them
         gc.enable()  # __main__.py paused garbage collection to speed up the start
-        startup.report_state(cluster, host)
+        startup.report_state(cluster, daemon.features.endpoints.adoption, host)
         facts = ownaddress.host_facts(cluster, place.underlay)
-        await _serve(cluster, facts, passed, watchdog)
+        await _serve(daemon, facts, passed, watchdog)
         return cluster.left.is_set()
     raise AssertionError("unreachable: an error is raised, never swallowed")
 
 
-async def _serve(cluster: Cluster, facts: HostFacts, passed: PassedSockets, watchdog: Watchdog) -> None:
+async def _serve(daemon: startup.Daemon, facts: HostFacts, passed: PassedSockets, watchdog: Watchdog) -> None:
+    cluster, features = daemon.cluster, daemon.features
     run_dir = Path(cluster.settings.host.run_dir)
     async with trio.open_nursery() as nursery:
         cluster.start(nursery)
         nursery.start_soon(cluster.disk.run, cluster.store.snapshot)
         nursery.start_soon(_gossip, cluster)
-        nursery.start_soon(cluster.part(Confirmations).run, cluster)
-        nursery.start_soon(cluster.part(Seeds).run, cluster, cluster.node.use_seeds)
+        nursery.start_soon(features.addresses.confirmations.run, cluster)
+        nursery.start_soon(features.hosts.seeds.run, cluster, cluster.node.use_seeds)
         nursery.start_soon(cluster.streams.serve)
-        await _unless_disk_fails(cluster.part(OwnRecord).publish, facts)
+        await _unless_disk_fails(features.hosts.own_record.publish, facts)
         await _unless_disk_fails(invitations.bind_earlier, cluster)
         cluster.gossip.underlay(facts.underlay_mtu)
         await _unless_disk_fails(adopt.at_start, cluster)
@@ -135,10 +133,10 @@ async def _serve(cluster: Cluster, facts: HostFacts, passed: PassedSockets, watc
         await lan.sweep(cluster)  # delete devices left by interrupted attaches
         await ports.recover(cluster)
         binding.keep_all_aux(cluster)
-        api = await server.open_api(cluster, run_dir, passed.take("api"), watchdog.loop("api"))
+        api = await server.open_api(daemon.api.served, run_dir, passed.take("api"), watchdog.loop("api"))
         await nursery.start(api.serve)
         if cluster.settings.metrics.listen:
-            nursery.start_soon(metricsport.serve, cluster)
+            nursery.start_soon(metricsport.serve, cluster, daemon.api.metrics_page)
         cni_server, cni = await open_cni(cluster, run_dir, passed.take("cni"), watchdog.loop("cni"))
         await nursery.start(cni_server.serve)
         plugin = _docker(cluster, passed, watchdog)
@@ -164,7 +162,7 @@ async def _serve(cluster: Cluster, facts: HostFacts, passed: PassedSockets, watc
             endpoints=len(cluster.attachments),
         )
         await notify_surely("READY=1", status_line(cluster))
-        resolver = cluster.part(Resolver)
+        resolver = features.dns.resolver
         # Start DNS last, because indexing 100,000 names takes 0.25 s. Queries wait in the socket meanwhile.
         nursery.start_soon(resolver.run, dns)
         nursery.start_soon(watchdog.run, notify)

@@ -1,31 +1,38 @@
-"""How a package declares what it adds to the daemon. features.py lists the declarations."""
+"""How a package declares what it adds to the daemon. features.py builds all features."""
 
-from collections.abc import Callable, Mapping, Sequence
-from typing import Any, NamedTuple
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any, ClassVar, Generic, NamedTuple, TypeVar
 
 from meshd.http.route import Route
-from meshd.runtime.cluster import Cluster
 from meshd.runtime.hooks import Hooks
 
+F = TypeVar("F")
 
-class Metric(NamedTuple):
-    """One family of Prometheus metrics."""
+
+class Metric(NamedTuple, Generic[F]):
+    """One family of Prometheus metrics, read from a feature of class F."""
 
     name: str  # without the prefix `meshd_` and a counter's suffix `_total`
     description: str
     # Returns the metric's value or, if it has ``labels``, a mapping from label value to metric value. With
     # several labels, the keys are tuples.
-    read: Callable[[Cluster], float | Mapping[Any, float]]
+    read: Callable[[F], float | Mapping[Any, float]]
     labels: tuple[str, ...] = ()
     counter: bool = False  # otherwise it is a gauge
 
 
-class Feature(NamedTuple):
-    """The hooks, HTTP routes and metrics that one package adds to the daemon.
+class Feature(ABC):
+    """The state, hooks, HTTP routes and metrics that one package adds to the daemon.
 
-    Routes and metrics are static, so that the manual can list them without a running daemon.
+    The constructor takes everything that the feature uses, and creates its state without any I/O. Routes and
+    metrics belong to the class, so that the manual can list them without a running daemon.
     """
 
-    hooks: Callable[[Cluster], Hooks]  # creates the feature's state for one daemon, without any I/O
-    routes: Sequence[Route] = ()
-    metrics: Sequence[Metric] = ()
+    routes: ClassVar[Sequence[Route]] = ()
+    """A handler's parameters before ``call`` receive the feature's attributes of the same names."""
+    metrics: ClassVar[Sequence[Metric[Any]]] = ()
+
+    @abstractmethod
+    def hooks(self) -> Iterator[Hooks]:
+        """Yield the functions that the daemon calls. A large feature yields one ``Hooks`` per job."""

@@ -1,46 +1,83 @@
-"""The daemon's features. A feature may use the features listed before it, whose hooks also run first."""
+"""Builds the daemon's features, and gives each the objects that it uses."""
 
-from meshd.addresses.feature import FEATURE as ADDRESSES
-from meshd.bridges.feature import FEATURE as BRIDGES
-from meshd.diagnose.feature import FEATURE as DIAGNOSE
-from meshd.dns.feature import FEATURE as DNS
-from meshd.docker.feature import FEATURE as DOCKER
-from meshd.endpoints.feature import FEATURE as ENDPOINTS
+from collections.abc import Iterator
+from typing import NamedTuple
+
+from meshd.addresses.feature import AddressesFeature
+from meshd.bridges.feature import BridgesFeature
+from meshd.diagnose.feature import DiagnoseFeature
+from meshd.dns.feature import DnsFeature
+from meshd.docker.feature import DockerFeature
+from meshd.endpoints.feature import EndpointsFeature
 from meshd.feature import Feature
-from meshd.feeds.feature import FEATURE as FEEDS
-from meshd.hosts.feature import FEATURE as HOSTS
-from meshd.hosts.narrowpaths import FEATURE as NARROW_PATHS
-from meshd.monitor.feature import FEATURE as MONITOR
-from meshd.networks.feature import FEATURE as NETWORKS
-from meshd.policy.enforce import FEATURE as POLICY_ENFORCEMENT
-from meshd.policy.feature import FEATURE as POLICY
-from meshd.policy.handover import FEATURE as POLICY_HANDOVER
-from meshd.policy.ledger import FEATURE as POLICY_LEDGER
-from meshd.policy.outside_feature import FEATURE as POLICY_OUTSIDE
+from meshd.feeds.feature import FeedsFeature
+from meshd.hosts.feature import HostsFeature
+from meshd.hosts.seeds import Seeds
+from meshd.monitor.feature import MonitorFeature
+from meshd.networks.feature import NetworksFeature
+from meshd.networks.grant_requests import GrantRequests
+from meshd.policy.feature import PolicyFeature
 from meshd.runtime import eventlog
-from meshd.services.backend_feature import FEATURE as BACKENDS
-from meshd.services.feature import FEATURE as SERVICES
-from meshd.services.reach_feature import FEATURE as REACH
+from meshd.runtime.cluster import Cluster
+from meshd.runtime.clusterlock import ClusterLock
+from meshd.runtime.hooks import Hooks
+from meshd.services.feature import ServicesFeature
 
-FEATURES = (
-    Feature(eventlog.hooks),
-    NETWORKS,
-    ADDRESSES,
-    DNS,
-    ENDPOINTS,
-    MONITOR,
-    HOSTS,
-    NARROW_PATHS,
-    BRIDGES,
-    SERVICES,
-    BACKENDS,
-    REACH,
-    FEEDS,
-    POLICY,
-    POLICY_ENFORCEMENT,
-    POLICY_LEDGER,
-    POLICY_OUTSIDE,
-    POLICY_HANDOVER,
-    DIAGNOSE,
-    DOCKER,
-)
+
+class EventsFeature(Feature):
+    """Logs changes to the cluster and the kernel, and publishes them as events."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self.event_log = eventlog.EventLog(cluster)
+
+    def hooks(self) -> Iterator[Hooks]:
+        """Connect the event log to the changes that it reports."""
+        yield eventlog.hooks(self.event_log)
+
+
+class Features(NamedTuple):
+    """All features, in the order in which their hooks run. No feature is given this object."""
+
+    events: EventsFeature
+    networks: NetworksFeature
+    addresses: AddressesFeature
+    dns: DnsFeature
+    endpoints: EndpointsFeature
+    monitor: MonitorFeature
+    hosts: HostsFeature
+    bridges: BridgesFeature
+    services: ServicesFeature
+    feeds: FeedsFeature
+    policy: PolicyFeature
+    diagnose: DiagnoseFeature
+    docker: DockerFeature
+
+
+FEATURES: tuple[type[Feature], ...] = tuple(Features.__annotations__.values())
+"""The features' classes, which list the routes and metrics."""
+
+
+def build(cluster: Cluster, seeds: Seeds) -> Features:
+    """Create the features of one daemon. A feature can only use objects that were created before it."""
+    grant_requests, cluster_lock = GrantRequests(cluster), ClusterLock(cluster)
+    events = EventsFeature(cluster)
+    networks = NetworksFeature(cluster, grant_requests, cluster_lock)
+    addresses = AddressesFeature(cluster, grant_requests)
+    dns = DnsFeature(cluster)
+    endpoints = EndpointsFeature(
+        cluster, grant_requests, addresses.confirmations, addresses.former_addresses, dns.resolver
+    )
+    monitor = MonitorFeature(cluster)
+    hosts = HostsFeature(cluster, seeds, grant_requests, monitor.prober)
+    bridges = BridgesFeature(cluster)
+    services = ServicesFeature(
+        cluster, grant_requests, cluster_lock, dns.resolver, endpoints.propagation, monitor.prober
+    )
+    feeds = FeedsFeature(cluster, services.service_table, dns.resolver)
+    policy = PolicyFeature(cluster, dns.resolver, endpoints.adoption, services.data_plane)
+    diagnose = DiagnoseFeature(cluster)
+    docker = DockerFeature(cluster)
+    return Features(
+        events, networks, addresses, dns, endpoints, monitor, hosts, bridges, services, feeds, policy,
+        diagnose, docker,
+    )  # fmt: skip

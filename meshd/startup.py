@@ -18,15 +18,14 @@ import trio
 
 from meshd import __version__
 from meshd.alarms import AlarmKind
-from meshd.api import report
+from meshd.api.feature import ApiFeature
 from meshd.config import Settings, own_name
 from meshd.endpoints.adopt import undecided
 from meshd.endpoints.adoption import Adoption
 from meshd.endpoints.voided import Voided
 from meshd.errors import ConfigError, Expelled, StateError
-from meshd.features import FEATURES
+from meshd.features import Features, build
 from meshd.hosts import admission_checks, duplicate_id, leave, ownaddress, queries
-from meshd.hosts.checksums import Offload
 from meshd.hosts.seeds import FIRST_S, Seeds
 from meshd.kernel.host.underlay import Underlay
 from meshd.kernel.namespace import Namespace
@@ -38,7 +37,6 @@ from meshd.plan import names
 from meshd.runtime.cluster import Cluster, Drivers, cluster_id
 from meshd.runtime.diskwriter import DiskWriter
 from meshd.runtime.gossip import Gossip, bind
-from meshd.runtime.hooks import Hooks
 from meshd.runtime.reconcile import Reconciler
 from meshd.runtime.streams import Streams
 from meshd.runtime.tunnels import Tunnels
@@ -148,6 +146,14 @@ async def replace_cloned_identity(
     return host._replace(who=who, journal=journal, store=Store(who.secret))
 
 
+class Daemon(NamedTuple):
+    """Everything that daemon.py runs."""
+
+    cluster: Cluster
+    features: Features
+    api: ApiFeature
+
+
 def connect(
     settings: Settings,
     source: Path,
@@ -156,8 +162,8 @@ def connect(
     namespace: Namespace,
     watch: Watch,
     watchdog: Watchdog,
-) -> Cluster:
-    """Build the cluster object and its parts, without starting them."""
+) -> Daemon:
+    """Build the cluster object and the features, without starting them."""
     who, writer = host.who, DiskWriter(host.journal)
     writer.keep_reserve()
     cluster = Cluster(
@@ -166,10 +172,18 @@ def connect(
         operator=host.operator, former_operators=host.former_operators, bound=place.bound, kernel=namespace,
         tunnel_key=hostkeys.public_key(hostkeys.tunnel_secret(who.key)),
         connect=partial(_drivers, host, place, watch, watchdog),
-        features=[lambda _: Hooks(parts=[place.seeds]), *(each.hooks for each in FEATURES), report.hooks],
     )  # fmt: skip
-    cluster.part(Offload).devices = namespace.offload(place.underlay.cards)
-    return cluster
+    daemon = assemble(cluster, place.seeds)
+    daemon.features.hosts.offload.devices = namespace.offload(place.underlay.cards)
+    return daemon
+
+
+def assemble(cluster: Cluster, seeds: Seeds) -> Daemon:
+    """Build the features of ``cluster``, and load the stored records into them."""
+    features = build(cluster, seeds)
+    api = ApiFeature(cluster, features)
+    cluster.load(hooks for feature in (*features, api) for hooks in feature.hooks())
+    return Daemon(cluster, features, api)
 
 
 def _drivers(host: Host, place: Sockets, watch: Watch, watchdog: Watchdog, cluster: Cluster) -> Drivers:
@@ -212,7 +226,7 @@ def _drivers(host: Host, place: Sockets, watch: Watch, watchdog: Watchdog, clust
     return Drivers(gossip, streams, reconciler, wireguard)
 
 
-def report_state(cluster: Cluster, host: Host) -> None:
+def report_state(cluster: Cluster, adoption: Adoption, host: Host) -> None:
     """Report if this host's stored state was lost, restored from a backup or cloned.
 
     After a loss, the host must also sync with its peers again.
@@ -224,7 +238,7 @@ def report_state(cluster: Cluster, host: Host) -> None:
         cluster.node.distrust(
             "this host has an identity but neither journal nor snapshot: its state was lost", now
         )
-    cluster.part(Adoption).may_be_old = not journal.had_copy
+    adoption.may_be_old = not journal.had_copy
     # meshd detects a disk that was restored from a backup by comparing it with a copy of the state in
     # run_dir. That copy is gone after a reboot. Without the copy, or after data loss, a restore cannot be
     # ruled out.

@@ -1,5 +1,6 @@
 """Address allocation: answers other hosts' requests for blocks, and confirms grants."""
 
+from collections.abc import Iterator
 from functools import partial
 
 from meshd.addresses import answers, space
@@ -8,39 +9,47 @@ from meshd.addresses.former import FormerAddresses
 from meshd.feature import Feature
 from meshd.messages import BlockAsk, Held, Hold, SubnetAsk
 from meshd.model import Kind
+from meshd.networks.grant_requests import GrantRequests
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.hooks import Hooks, Job
 from meshd.state.store import Change
 
 
-def _hooks(cluster: Cluster) -> Hooks:
-    holds, formers = Confirmations(cluster.me, cluster.grants), FormerAddresses(cluster)
+class AddressesFeature(Feature):
+    """Keeps this host supplied with address blocks, and gives blocks to other hosts."""
 
-    def grant_changed(change: Change) -> None:
-        if change.item is not None:
-            holds.watch(change.key.id)
+    def __init__(self, cluster: Cluster, grant_requests: GrantRequests) -> None:
+        self.cluster = cluster
+        self.grant_requests = grant_requests
+        self.confirmations = Confirmations(cluster.me, cluster.grants)
+        self.former_addresses = FormerAddresses(cluster)
 
-    def takeover_changed(change: Change) -> None:
-        if change.item is None:
-            cluster.grants.provisional.discard(change.key.id)
-        else:
-            cluster.grants.provisional.add(change.key.id)
+    def hooks(self) -> Iterator[Hooks]:
+        """Answer other hosts' requests for blocks, and follow the grants."""
+        cluster, confirmations = self.cluster, self.confirmations
 
-    return Hooks(
-        parts=[holds, formers],
-        index={
-            Kind.GRANT: grant_changed,
-            Kind.TAKEOVER: takeover_changed,
-            Kind.FORMER_ADDRESS: formers.changed,
-        },
-        on_message={
-            BlockAsk: partial(cluster.background, answers.answer, cluster),
-            SubnetAsk: partial(cluster.background, answers.answer, cluster),
-            Hold: partial(cluster.background, answers.vouch, cluster),
-            Held: holds.heard,
-        },
-        jobs=[Job(partial(space.prefetch_blocks, cluster), needs_sync=True)],
-    )
+        def grant_changed(change: Change) -> None:
+            if change.item is not None:
+                confirmations.watch(change.key.id)
 
+        def takeover_changed(change: Change) -> None:
+            if change.item is None:
+                cluster.grants.provisional.discard(change.key.id)
+            else:
+                cluster.grants.provisional.add(change.key.id)
 
-FEATURE = Feature(_hooks)
+        yield Hooks(
+            parts=[confirmations, self.former_addresses],
+            index={
+                Kind.GRANT: grant_changed,
+                Kind.TAKEOVER: takeover_changed,
+                Kind.FORMER_ADDRESS: self.former_addresses.changed,
+            },
+            on_message={
+                BlockAsk: partial(cluster.background, answers.answer, cluster),
+                SubnetAsk: partial(cluster.background, answers.answer, cluster),
+                Hold: partial(cluster.background, answers.vouch, cluster),
+                Held: confirmations.heard,
+            },
+            jobs=[Job(partial(space.prefetch_blocks, cluster), needs_sync=True)],
+        )

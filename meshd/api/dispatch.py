@@ -1,5 +1,6 @@
 """Finds a request's route, checks that the caller may use it, and writes the audit log."""
 
+from collections.abc import Sequence
 from typing import Any
 from urllib.parse import unquote
 
@@ -9,19 +10,20 @@ import trio
 
 from meshd.api.routes import ROUTES
 from meshd.errors import Forbidden, MeshdError, NotFound
+from meshd.feature import Feature
 from meshd.http.body import decode
 from meshd.http.credentials import Access
 from meshd.http.errors import WrongMethod
 from meshd.http.exchange import Request, Response, audit
 from meshd.http.route import QUOTED_MAX_CHARS, Call, Route
-from meshd.runtime.cluster import Cluster
 
 
 class Api:
-    """Handles API requests for one cluster. ``handle`` is the handler for http.Server."""
+    """Serves the routes of ``features``. ``handle`` is the handler for http.Server."""
 
-    def __init__(self, cluster: Cluster, access: Access, *, log: Any = None) -> None:
-        self.cluster = cluster
+    def __init__(self, features: Sequence[Feature], access: Access, *, log: Any = None) -> None:
+        self._feature_of = {route: feature for feature in features for route in feature.routes}
+        self.cluster = features[0].cluster  # type: ignore[attr-defined]
         self.access = access
         self.log = log if log is not None else structlog.get_logger("meshd.api")
 
@@ -38,7 +40,7 @@ class Api:
 
         try:
             self._authorise(route, request)
-            response = await route.answer(Call(self.cluster, request, part))
+            response = await route.answer(self._feature_of[route], Call(self.cluster, request, part))
         except MeshdError as error:
             record(error.code, error.what)
             raise

@@ -4,7 +4,7 @@ import socket
 
 from meshd import seed
 from meshd.alarms import AlarmKind
-from meshd.api import metrics
+from meshd.api.metrics import MetricsPage
 from meshd.config import METRICS_PORT
 from meshd.errors import NotFound
 from meshd.http.credentials import Peer
@@ -19,7 +19,7 @@ ALARM = AlarmKind("metrics", check="settings")
 SOMEBODY = Peer(uid=65534, gid=65534, pid=0)
 
 
-async def serve(cluster: Cluster) -> None:
+async def serve(cluster: Cluster, metrics_page: MetricsPage) -> None:
     """Serve metrics until cancelled. If the port cannot be bound, raise an alarm but let the daemon run."""
     at = seed.parse(cluster.settings.metrics.listen, METRICS_PORT)
     try:
@@ -37,7 +37,7 @@ async def serve(cluster: Cluster) -> None:
             return Response(
                 200 if cluster.ready else 503, b"ready\n" if cluster.ready else b"not ready\n", "text/plain"
             )
-        return await metrics.response(cluster)
+        return await metrics_page.response()
 
     with listener:
         await Server(handle, lambda _: True, peer_of=lambda _: SOMEBODY, body_max_bytes=0).serve([listener])

@@ -5,7 +5,7 @@ from types import NoneType
 
 import msgspec
 
-from meshd.api import metrics
+from meshd.api.metrics import MetricsPage
 from meshd.api.status import status
 from meshd.diagnose import doctor
 from meshd.diagnose.routes import diff
@@ -15,14 +15,13 @@ from meshd.hosts.views import members
 from meshd.model import HostId
 from meshd.networks.views import all_networks
 from meshd.runtime.cluster import Cluster
-from meshd.runtime.hooks import Hooks
 from meshd.runtime.query import Query
 
 TEXT_MAX_CHARS = 1024 * 1024
 QUERY = Query("report", NoneType, dict[str, str], timeout_s=doctor.EXAMINE.timeout_s)
 
 
-async def texts(cluster: Cluster) -> dict[str, str]:
+async def texts(cluster: Cluster, metrics_page: MetricsPage) -> dict[str, str]:
     """Return this host's diagnostic files by name. They omit other hosts' endpoints."""
     here = EndpointFilter(hosts=frozenset({cluster.me}))
     documents: dict[str, object] = {
@@ -37,7 +36,7 @@ async def texts(cluster: Cluster) -> dict[str, str]:
     }
     found = {f"{name}.json": _pretty(msgspec.json.encode(value)) for name, value in documents.items()}
     found["endpoints.json"] = _pretty(await endpoints(cluster, here))
-    found["metrics.txt"] = (await metrics.response(cluster)).body.decode()
+    found["metrics.txt"] = (await metrics_page.response()).body.decode()
     found["firewall.txt"] = await cluster.reconciler.in_kernel_thread(cluster.kernel.ruleset)
     return {name: text[:TEXT_MAX_CHARS] for name, text in found.items()}
 
@@ -51,8 +50,3 @@ async def collect(cluster: Cluster, hosts: Sequence[HostId]) -> dict[str, dict[s
     answers, errors = await queries.ask_all(cluster, hosts, QUERY, None)
     answers |= {host: {"error.txt": f"{why}\n"} for host, why in errors.items()}
     return {cluster.host_name(host): files for host, files in answers.items()}
-
-
-def hooks(cluster: Cluster) -> Hooks:
-    """Answer other hosts' requests for this host's diagnostic files."""
-    return Hooks(queries=[QUERY.answered_by(lambda _: texts(cluster))])

@@ -8,7 +8,8 @@ import msgspec
 import trio
 
 from meshd import __version__
-from meshd.api import metrics, openapi, report
+from meshd.api import openapi, report
+from meshd.api.metrics import MetricsPage
 from meshd.api.status import StatusShape, status
 from meshd.diagnose.routes import ALL_HOSTS
 from meshd.features import FEATURES
@@ -44,9 +45,11 @@ async def _get_health(call: Call) -> Annotated[Response, Content(ReadyShape, sta
     return json_response(ReadyShape(ready), 200 if ready else 503)
 
 
-async def _get_metrics(call: Call) -> Annotated[Response, Content(str, "text/plain")]:
+async def _get_metrics(
+    metrics_page: MetricsPage, call: Call
+) -> Annotated[Response, Content(str, "text/plain")]:
     """Get this host's metrics in Prometheus' text format."""
-    return await metrics.response(call.cluster)
+    return await metrics_page.response()
 
 
 async def _get_openapi(call: Call) -> dict[str, Any]:
@@ -88,7 +91,7 @@ async def _get_report(call: Call) -> dict[str, dict[str, str]]:
     return await report.collect(call.cluster, hosts)
 
 
-ROUTES: tuple[Route, ...] = (
+OWN_ROUTES = (
     Route("GET", "/healthz", _get_health),
     Route("GET", "/metrics", _get_metrics),
     Route("GET", "/v1/openapi.json", _get_openapi),
@@ -96,5 +99,5 @@ ROUTES: tuple[Route, ...] = (
     Route("GET", "/v1/status", _get_status),
     Route("GET", "/v1/events", _list_events, query=(FOLLOW,)),
     Route("GET", "/v1/report", _get_report, query=(ALL_HOSTS,)),
-    *(route for feature in FEATURES for route in feature.routes),
 )
+ROUTES: tuple[Route, ...] = (*OWN_ROUTES, *(route for feature in FEATURES for route in feature.routes))

@@ -10,10 +10,10 @@ import trio
 
 from meshd.api.dispatch import Api
 from meshd.config import APPLY_FILE_MAX_BYTES
+from meshd.feature import Feature
 from meshd.http.credentials import Access
 from meshd.http.listen import stand
 from meshd.http.server import ApiServer, Server
-from meshd.runtime.cluster import Cluster
 from meshd.runtime.watchdog import Loop
 
 # The request size limit. It fits an attach that publishes PUBLISHED_PORTS_MAX ports, each on an IPv6 address.
@@ -26,7 +26,7 @@ GROUP = "meshd"
 
 
 async def open_api(
-    cluster: Cluster, run_dir: Path, passed: Sequence[socket.socket] = (), loop: Loop | None = None
+    features: Sequence[Feature], run_dir: Path, passed: Sequence[socket.socket] = (), loop: Loop | None = None
 ) -> ApiServer:
     """Listen on the sockets that systemd ``passed`` for the API, or else at ``run_dir``/api.sock.
 
@@ -41,7 +41,7 @@ async def open_api(
     group = readers if readers in mine or os.geteuid() == 0 else None
     standing = stand(str(run_dir / SOCKET_NAME), SOCKET_MODE, group, passed)
     server = Server(
-        Api(cluster, access).handle,
+        Api(features, access).handle,
         access.may_read,
         body_max_bytes=BODY_MAX_BYTES,
         larger_body=lambda peer, path: APPLY_MAX_BYTES * (path == "/v1/apply" and access.may_change(peer)),

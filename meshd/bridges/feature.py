@@ -1,5 +1,7 @@
 """LAN bridges: their API routes, and the task that keeps their ports in place."""
 
+from collections.abc import Iterator
+
 from meshd.bridges.keeper import PortKeeper
 from meshd.bridges.routes import ROUTES
 from meshd.feature import Feature
@@ -8,15 +10,21 @@ from meshd.runtime.hooks import Hooks
 from meshd.runtime.reports import DevicesChanged, KernelRepaired
 
 
-def _hooks(cluster: Cluster) -> Hooks:
-    keeper = PortKeeper(cluster)
-    return Hooks(
-        on_event={
-            DevicesChanged: lambda _: keeper.changed(),
-            KernelRepaired: lambda _: keeper.changed(),  # a recreated bridge has no ports
-        },
-        tasks=[keeper.run],
-    )
+class BridgesFeature(Feature):
+    """Creates LAN bridges, and moves the host's NICs into them."""
 
+    routes = ROUTES
 
-FEATURE = Feature(_hooks, ROUTES)
+    def __init__(self, cluster: Cluster) -> None:
+        self.cluster = cluster
+
+    def hooks(self) -> Iterator[Hooks]:
+        """Keep each bridge's ports in place."""
+        keeper = PortKeeper(self.cluster)
+        yield Hooks(
+            on_event={
+                DevicesChanged: lambda _: keeper.changed(),
+                KernelRepaired: lambda _: keeper.changed(),  # a recreated bridge has no ports
+            },
+            tasks=[keeper.run],
+        )

@@ -1,5 +1,6 @@
 """Diagnosis: doctor, trace and ping with their queries to other hosts, and the reports of lost edits."""
 
+from collections.abc import Iterator
 from functools import partial
 
 from meshd.diagnose import doctor, evidence, relay, replaced
@@ -12,17 +13,24 @@ from meshd.runtime.reports import Outranked
 from meshd.state import edits
 
 
-def _hooks(cluster: Cluster) -> Hooks:
-    relaying = relay.RELAY.answered_by(partial(relay.answer, cluster))
-    notices = replaced.Notices(cluster)
-    return Hooks(
-        parts=[notices],
-        index={Kind.REPLACED: notices.load},
-        on_record=dict.fromkeys(edits.KINDS, notices.changed),
-        on_event={Outranked: lambda event: notices.check(event.item)},
-        jobs=[Job(notices.review)],
-        queries=[*doctor.handlers(cluster), *evidence.handlers(cluster), relaying],
-    )
+class DiagnoseFeature(Feature):
+    """Examines this host and the paths to other hosts."""
 
+    routes = (*ROUTES, replaced.ROUTE)
 
-FEATURE = Feature(_hooks, (*ROUTES, replaced.ROUTE))
+    def __init__(self, cluster: Cluster) -> None:
+        self.cluster = cluster
+        self.notices = replaced.Notices(cluster)
+
+    def hooks(self) -> Iterator[Hooks]:
+        """Answer other hosts' queries, and follow edits that were replaced."""
+        cluster, notices = self.cluster, self.notices
+        relaying = relay.RELAY.answered_by(partial(relay.answer, cluster))
+        yield Hooks(
+            parts=[notices],
+            index={Kind.REPLACED: notices.load},
+            on_record=dict.fromkeys(edits.KINDS, notices.changed),
+            on_event={Outranked: lambda event: notices.check(event.item)},
+            jobs=[Job(notices.review)],
+            queries=[*doctor.handlers(cluster), *evidence.handlers(cluster), relaying],
+        )

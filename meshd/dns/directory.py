@@ -31,7 +31,8 @@ RECORD_BYTES = 120  # Python's overhead for each DNS record of a cached answer
 class Directory:
     """Looks up DNS names and clients. The results are cached until the cluster changes."""
 
-    def __init__(self, cluster: Cluster, resolvers: HostResolvers) -> None:
+    def __init__(self, cluster: Cluster, static_names: StaticNames, resolvers: HostResolvers) -> None:
+        self._static_names = static_names
         self._cluster, self._resolvers = cluster, resolvers
         self._names = Names()
         # The endpoints whose DNS names need updating. The value is the endpoint's previous record, if any,
@@ -138,7 +139,7 @@ class Directory:
         if self._zone is None:
             cluster = self._cluster
             failed = {member.id for member in cluster.members.values() if member.state == State.FAILED}
-            static, reach = cluster.part(StaticNames), Reach(failed, self._broken)
+            static, reach = self._static_names, Reach(failed, self._broken)
             self._zone = Zone(self._names, cluster.endpoints, cluster.networks, static, reach, self._services)
         return self._zone
 

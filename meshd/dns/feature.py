@@ -1,5 +1,8 @@
 """The name server: its state, its routes and metrics, and the changes that invalidate its answers."""
 
+from collections.abc import Iterator, Sequence
+from typing import ClassVar
+
 from meshd.dns.records import StaticNames
 from meshd.dns.routes import ROUTES
 from meshd.dns.server import Resolver
@@ -12,55 +15,63 @@ from meshd.state.store import Change
 from meshd.swim import events as swim
 
 
-def _hooks(cluster: Cluster) -> Hooks:
-    resolver, names = Resolver(cluster), StaticNames()
+class DnsFeature(Feature):
+    """Answers containers' DNS queries."""
 
-    def forget(_: object) -> None:
-        resolver.forget()
+    routes = ROUTES
 
-    def endpoint_changed(change: Change) -> None:
-        resolver.changed(change.key.id, change.former if isinstance(change.former, Endpoint) else None)
+    def __init__(self, cluster: Cluster) -> None:
+        self.cluster = cluster
+        self.static_names = StaticNames()
+        self.resolver = Resolver(cluster, self.static_names)
 
-    def attachment_changed(_: Change) -> None:
-        resolver.other_bridges.changed()
-        resolver.forget()
-
-    def network_changed(change: Change) -> None:
-        if isinstance(change.body, Network) and not has_default_route(change.body):
-            resolver.check_redirect()
-        resolver.forget()
-
-    return Hooks(
-        parts=[resolver, names],
-        index={Kind.RECORD: names.follow},
-        rulesets=[resolver.redirect, resolver.redirect.labels],
-        on_record={
-            Kind.ENDPOINT: endpoint_changed,
-            Kind.LOCAL_ENDPOINT: endpoint_changed,
-            Kind.NETWORK: network_changed,
-            Kind.LOCAL_NETWORK: network_changed,
-            Kind.ATTACHMENT: attachment_changed,
-            Kind.RECORD: forget,
-        },
-        on_event={swim.MemberAlive: forget, swim.MemberFailed: forget},
+    metrics: ClassVar[Sequence[Metric["DnsFeature"]]] = (
+        Metric(
+            "dns_queries",
+            "DNS queries that meshd answered itself or relayed.",
+            lambda dns: dns.resolver.queries,
+            ("result",),
+            counter=True,
+        ),
+        Metric(
+            "dns_refused",
+            "DNS queries and connections that were refused or dropped.",
+            lambda dns: dns.resolver.refused(),
+            ("reason",),
+            counter=True,
+        ),
     )
 
+    def hooks(self) -> Iterator[Hooks]:
+        """Invalidate cached answers when the records or the members change."""
+        resolver = self.resolver
 
-METRICS = (
-    Metric(
-        "dns_queries",
-        "DNS queries that meshd answered itself or relayed.",
-        lambda cluster: cluster.part(Resolver).queries,
-        ("result",),
-        counter=True,
-    ),
-    Metric(
-        "dns_refused",
-        "DNS queries and connections that were refused or dropped.",
-        lambda cluster: cluster.part(Resolver).refused(),
-        ("reason",),
-        counter=True,
-    ),
-)
+        def forget(_: object) -> None:
+            resolver.forget()
 
-FEATURE = Feature(_hooks, ROUTES, METRICS)
+        def endpoint_changed(change: Change) -> None:
+            resolver.changed(change.key.id, change.former if isinstance(change.former, Endpoint) else None)
+
+        def attachment_changed(_: Change) -> None:
+            resolver.other_bridges.changed()
+            resolver.forget()
+
+        def network_changed(change: Change) -> None:
+            if isinstance(change.body, Network) and not has_default_route(change.body):
+                resolver.check_redirect()
+            resolver.forget()
+
+        yield Hooks(
+            parts=[resolver, self.static_names],
+            index={Kind.RECORD: self.static_names.follow},
+            rulesets=[resolver.redirect, resolver.redirect.labels],
+            on_record={
+                Kind.ENDPOINT: endpoint_changed,
+                Kind.LOCAL_ENDPOINT: endpoint_changed,
+                Kind.NETWORK: network_changed,
+                Kind.LOCAL_NETWORK: network_changed,
+                Kind.ATTACHMENT: attachment_changed,
+                Kind.RECORD: forget,
+            },
+            on_event={swim.MemberAlive: forget, swim.MemberFailed: forget},
+        )

@@ -18,24 +18,26 @@ class RecordShape(msgspec.Struct, frozen=True):
     addresses: list[str]
 
 
-def _show(cluster: Cluster, name: str) -> RecordShape:
-    return RecordShape(name, sorted(map(text_ip, cluster.part(StaticNames).get(name, ()))))
+def _show(static_names: StaticNames, name: str) -> RecordShape:
+    return RecordShape(name, sorted(map(text_ip, static_names.get(name, ()))))
 
 
-async def _list_dns_records(call: Call) -> list[RecordShape]:
+async def _list_dns_records(static_names: StaticNames, call: Call) -> list[RecordShape]:
     """List the static DNS records."""
-    return [_show(call.cluster, name) for name in sorted(call.cluster.part(StaticNames))]
+    return [_show(static_names, name) for name in sorted(static_names)]
 
 
-async def _add_dns_record(call: Call, body: records.RecordRequest) -> Made[RecordShape]:
+async def _add_dns_record(
+    cluster: Cluster, static_names: StaticNames, call: Call, body: records.RecordRequest
+) -> Made[RecordShape]:
     """Add an address to a static DNS record."""
-    name, new = await records.add(call.cluster, body)
-    return Made(_show(call.cluster, name), new)
+    name, new = await records.add(cluster, body)
+    return Made(_show(static_names, name), new)
 
 
-async def _remove_dns_record(call: Call) -> RemovedShape:
+async def _remove_dns_record(cluster: Cluster, call: Call) -> RemovedShape:
     """Remove a static DNS record, or one of its addresses."""
-    await records.remove(call.cluster, call.part, call.request.query.get("address"))
+    await records.remove(cluster, call.part, call.request.query.get("address"))
     return REMOVED
 
 

@@ -20,6 +20,7 @@ from meshd.dns import outage
 from meshd.dns.directory import Directory
 from meshd.dns.otherbridges import OtherBridges
 from meshd.dns.proxy import Proxy
+from meshd.dns.records import StaticNames
 from meshd.dns.redirect import Redirect
 from meshd.dns.relay import Route
 from meshd.dns.resolvconf import HostResolvers, servers
@@ -52,10 +53,10 @@ REFUSALS = ("connections", "isolated", "open-queries", "queue-full", "too-large"
 class Resolver:
     """The daemon's name server."""
 
-    def __init__(self, cluster: Cluster) -> None:
+    def __init__(self, cluster: Cluster, static_names: StaticNames) -> None:
         self._cluster = cluster
         self._resolvers = HostResolvers()
-        self.directory = Directory(cluster, self._resolvers)
+        self.directory = Directory(cluster, static_names, self._resolvers)
         self._upstream: list[str] = []
         self._udp: UdpServer | None = None
         self._check_now = trio.Event()

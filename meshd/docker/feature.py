@@ -1,6 +1,6 @@
 """Docker: follows container names and syncs Docker's networks. daemon.py runs the plugin's server."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 
 from meshd.diagnose import paused
 from meshd.docker.containernames import ContainerNames
@@ -14,36 +14,44 @@ from meshd.runtime.hooks import Hooks, Job
 from meshd.state.store import Change
 
 
-def _hooks(cluster: Cluster) -> Hooks:
-    names, sync = ContainerNames(cluster), NetworkSync(cluster)
+class DockerFeature(Feature):
+    """Follows Docker's containers and networks."""
 
-    def attachment_changed(change: Change) -> None:
-        if isinstance(change.body, Attachment) and may_be_dockers(change.body):
-            names.wanted.set()
-        names.proxies.changed()
+    routes = ROUTES
 
-    async def unpause(endpoint: EndpointId) -> str:
-        container = names.describer.paused.get(endpoint)
-        return paused.unpause(cluster.settings.docker, container) if container else ""
+    def __init__(self, cluster: Cluster) -> None:
+        self.cluster = cluster
+        self.container_names = ContainerNames(cluster)
+        self.network_sync = NetworkSync(cluster)
 
-    async def health_log(endpoint: EndpointId) -> str:
-        container = names.describer.unhealthy.get(endpoint)
-        return paused.health_log(cluster.settings.docker, container) if container else ""
+    def hooks(self) -> Iterator[Hooks]:
+        """Follow Docker's containers and networks, and answer queries about paused containers."""
+        cluster, names, sync = self.cluster, self.container_names, self.network_sync
 
-    on_record: dict[int, Callable[[Change], None]] = {
-        Kind.ATTACHMENT: attachment_changed,
-        Kind.NETWORK: sync.network_changed,
-        Kind.LOCAL_NETWORK: sync.network_changed,
-        Kind.DOCKER_NETWORK: sync.docker_changed,
-    }
-    jobs = [Job(sync.start_if_due), Job(names.describer.review), Job(names.review)]
-    return Hooks(
-        parts=[names, names.proxies, names.requesters, sync],
-        on_record=on_record,
-        tasks=[names.run],
-        jobs=jobs,
-        queries=[paused.QUERY.answered_by(unpause), paused.HEALTH_QUERY.answered_by(health_log)],
-    )
+        def attachment_changed(change: Change) -> None:
+            if isinstance(change.body, Attachment) and may_be_dockers(change.body):
+                names.wanted.set()
+            names.proxies.changed()
 
+        async def unpause(endpoint: EndpointId) -> str:
+            container = names.describer.paused.get(endpoint)
+            return paused.unpause(cluster.settings.docker, container) if container else ""
 
-FEATURE = Feature(_hooks, ROUTES)
+        async def health_log(endpoint: EndpointId) -> str:
+            container = names.describer.unhealthy.get(endpoint)
+            return paused.health_log(cluster.settings.docker, container) if container else ""
+
+        on_record: dict[int, Callable[[Change], None]] = {
+            Kind.ATTACHMENT: attachment_changed,
+            Kind.NETWORK: sync.network_changed,
+            Kind.LOCAL_NETWORK: sync.network_changed,
+            Kind.DOCKER_NETWORK: sync.docker_changed,
+        }
+        jobs = [Job(sync.start_if_due), Job(names.describer.review), Job(names.review)]
+        yield Hooks(
+            parts=[names, names.proxies, names.requesters, sync],
+            on_record=on_record,
+            tasks=[names.run],
+            jobs=jobs,
+            queries=[paused.QUERY.answered_by(unpause), paused.HEALTH_QUERY.answered_by(health_log)],
+        )

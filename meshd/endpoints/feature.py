@@ -1,9 +1,13 @@
 """Endpoints: their API routes, and the jobs that release, adopt and update them."""
 
+from collections.abc import Iterator
 from functools import partial
 
+from meshd.addresses.confirmations import Confirmations
+from meshd.addresses.former import FormerAddresses
 from meshd.alarms import Alarm
 from meshd.config import UNDERLAY_CHECK_S
+from meshd.dns.server import Resolver
 from meshd.endpoints import hostaccess, inherited, reserved, staleflows, views
 from meshd.endpoints.abandoned import Abandoned
 from meshd.endpoints.adopt import adopt
@@ -19,6 +23,7 @@ from meshd.endpoints.voided import Voided
 from meshd.feature import Feature
 from meshd.messages import RowsAsk, RowsTold
 from meshd.model import Endpoint, Kind, Network, NetworkId
+from meshd.networks.grant_requests import GrantRequests
 from meshd.networks.removal import on_endpoint_gone
 from meshd.node.core import ROLLED_BACK
 from meshd.runtime.cluster import Cluster
@@ -28,58 +33,82 @@ from meshd.state.networks.kubernetes import is_kubernetes
 from meshd.state.store import Change
 
 
-def _hooks(cluster: Cluster) -> Hooks:
-    reach, abandoned, orphans = Propagation(cluster), Abandoned(cluster), Orphans()
-    adoption, voided, flows = Adoption(), Voided(cluster), staleflows.StaleFlows(cluster)
+class EndpointsFeature(Feature):
+    """Attaches and detaches this host's endpoints."""
 
-    def alarm_raised(alarm: Alarm) -> None:
-        adoption.lost_state |= alarm.kind is ROLLED_BACK
+    routes = ROUTES
 
-    def network_changed(change: Change) -> None:
-        if any(isinstance(each, Network) and is_kubernetes(each) for each in (change.body, change.former)):
-            cluster.background(hostaccess.follow, cluster, change.key.id)
+    def __init__(
+        self,
+        cluster: Cluster,
+        grant_requests: GrantRequests,
+        confirmations: Confirmations,
+        former_addresses: FormerAddresses,
+        resolver: Resolver,
+    ) -> None:
+        self.cluster = cluster
+        self.resolver = resolver
+        self.adoption = Adoption()
+        self.propagation = Propagation(cluster)
+        self.voided = Voided(cluster)
+        self.stale_flows = staleflows.StaleFlows(cluster)
+        self.listings = views.Listings(partial(views.endpoints, cluster))
 
-    def endpoint_changed(change: Change) -> None:
-        flows.changed(change)
-        if change.body is None and isinstance(change.former, Endpoint):
-            cluster.background(_endpoint_gone, cluster, change.former.network)
+    def hooks(self) -> Iterator[Hooks]:
+        """Release, adopt and update endpoints."""
+        cluster, adoption, propagation = self.cluster, self.adoption, self.propagation
+        abandoned, orphans = Abandoned(cluster), Orphans()
 
-    async def check_orphans() -> None:
-        cluster.alarms.update(PARENT_GONE, await orphans.look(cluster))
+        def alarm_raised(alarm: Alarm) -> None:
+            adoption.lost_state |= alarm.kind is ROLLED_BACK
 
-    async def check_sockets() -> None:
-        cluster.alarms.update(SHADOWED, await shadowed(cluster))
+        def network_changed(change: Change) -> None:
+            if any(
+                isinstance(each, Network) and is_kubernetes(each) for each in (change.body, change.former)
+            ):
+                cluster.background(hostaccess.follow, cluster, change.key.id)
 
-    async def recover() -> None:
-        # First rewrite the records of running endpoints that this host's floor has voided. Otherwise adoption
-        # would treat those records as lost.
-        await voided.revive()
-        await adopt(cluster)
+        def endpoint_changed(change: Change) -> None:
+            self.stale_flows.changed(change)
+            if change.body is None and isinstance(change.former, Endpoint):
+                cluster.background(_endpoint_gone, cluster, change.former.network)
 
-    return Hooks(
-        parts=[reach, adoption, voided, flows, views.Listings(partial(views.endpoints, cluster))],
-        on_record={
-            Kind.NETWORK: network_changed,
-            Kind.LOCAL_NETWORK: network_changed,
-            Kind.ENDPOINT: endpoint_changed,
-            Kind.LOCAL_ENDPOINT: endpoint_changed,
-        },
-        on_event={Alarm: alarm_raised, DevicesCutOff: lambda event: cut_off(cluster, event.devices)},
-        on_message={RowsAsk: partial(cluster.background, reach.asked), RowsTold: reach.told},
-        jobs=[
-            Job(lambda: release_vanished(cluster, cluster.reconciler.vanished(cluster.now()))),
-            Job(abandoned.release),
-            Job(flows.delete, every_s=staleflows.EVERY_S),
-            Job(check_orphans),
-            Job(partial(inherited.refresh_all, cluster)),
-            Job(lambda: reserved.expire(cluster, cluster.now())),
-            Job(recover, needs_sync=True),
-            Job(cluster.collect_tombstones),
-            Job(NeighbourWatch(cluster).check, every_s=UNDERLAY_CHECK_S),
-            Job(check_sockets, every_s=UNDERLAY_CHECK_S),
-            Job(partial(hostaccess.keep_all, cluster)),
-        ],
-    )
+        async def check_orphans() -> None:
+            cluster.alarms.update(PARENT_GONE, await orphans.look(cluster))
+
+        async def check_sockets() -> None:
+            cluster.alarms.update(SHADOWED, await shadowed(cluster))
+
+        async def recover() -> None:
+            # First rewrite the records of running endpoints that this host's floor has voided. Otherwise
+            # adoption would treat those records as lost.
+            await self.voided.revive()
+            await adopt(cluster)
+
+        yield Hooks(
+            parts=[propagation, adoption, self.voided, self.stale_flows, self.listings],
+            on_record={
+                Kind.NETWORK: network_changed,
+                Kind.LOCAL_NETWORK: network_changed,
+                Kind.ENDPOINT: endpoint_changed,
+                Kind.LOCAL_ENDPOINT: endpoint_changed,
+            },
+            on_event={Alarm: alarm_raised, DevicesCutOff: lambda event: cut_off(cluster, event.devices)},
+            on_message={RowsAsk: partial(cluster.background, propagation.asked), RowsTold: propagation.told},
+            jobs=[
+                Job(lambda: release_vanished(cluster, cluster.reconciler.vanished(cluster.now()))),
+                Job(abandoned.release),
+                Job(self.stale_flows.delete, every_s=staleflows.EVERY_S),
+                Job(check_orphans),
+                Job(partial(inherited.refresh_all, cluster)),
+                Job(lambda: reserved.expire(cluster, cluster.now())),
+                Job(recover, needs_sync=True),
+                Job(cluster.collect_tombstones),
+                Job(NeighbourWatch(cluster).check, every_s=UNDERLAY_CHECK_S),
+                Job(check_sockets, every_s=UNDERLAY_CHECK_S),
+                Job(partial(hostaccess.keep_all, cluster)),
+            ],
+        )
 
 
 async def _endpoint_gone(cluster: Cluster, network: NetworkId) -> None:
@@ -92,6 +121,3 @@ async def _endpoint_gone(cluster: Cluster, network: NetworkId) -> None:
     item = cluster.store.get(Kind.NETWORK, network)
     if item is not None and not item.dead:
         cluster.background(hostaccess.keep, cluster, item)
-
-
-FEATURE = Feature(_hooks, ROUTES)

@@ -1,8 +1,10 @@
 """Connects the feeds to the daemon, and reports host names that several services claim."""
 
 import os
+from collections.abc import Iterator
 
 from meshd.alarms import Alarm, AlarmKind
+from meshd.dns.server import Resolver
 from meshd.feature import Feature
 from meshd.feeds.documents import Documents
 from meshd.feeds.guard import Guard
@@ -16,31 +18,38 @@ from meshd.services.table import ServiceTable
 CONTESTED = AlarmKind("https-conflict", check="services")
 
 
-def _hooks(cluster: Cluster) -> Hooks:
-    table = cluster.part(ServiceTable)
-    host_names, guard = HostNames(table), Guard(os.geteuid())
-    documents = Documents(cluster, table, host_names)
-    listener = Listener(cluster, documents, guard)
+class FeedsFeature(Feature):
+    """Serves routes to Traefik and targets to Prometheus."""
 
-    def conflict() -> Alarm | None:
-        for name, *ids in host_names.conflicts(cluster.networks):
-            owner, other = (f"{cluster.networks.shown(table[i].network)}/{table[i].name}" for i in ids)
-            return CONTESTED(
-                f"services {owner} and {other} both claim the host name {name}; Traefik prefers {owner}",
-                "remove the name from one service's label, or run: meshctl service update SERVICE --no-https",
-            )
-        return None
+    def __init__(self, cluster: Cluster, service_table: ServiceTable, resolver: Resolver) -> None:
+        self.cluster = cluster
+        self.service_table = service_table
+        self.resolver = resolver
+        self.host_names = HostNames(service_table)
+        self.documents = Documents(cluster, service_table, self.host_names)
 
-    def check_host_names() -> None:
-        cluster.alarms.update(CONTESTED, conflict())
+    def hooks(self) -> Iterator[Hooks]:
+        """Run the listener, and report host names that several services claim."""
+        cluster, table, guard = self.cluster, self.service_table, Guard(os.geteuid())
+        listener = Listener(cluster, self.documents, guard)
 
-    return Hooks(
-        parts=[documents],
-        on_event={Reloaded: lambda _: listener.settings_changed()},
-        tasks=[listener.run],
-        jobs=[Job(check_host_names)],
-        rulesets=[guard],
-    )
+        def conflict() -> Alarm | None:
+            for name, *ids in self.host_names.conflicts(cluster.networks):
+                owner, other = (f"{cluster.networks.shown(table[i].network)}/{table[i].name}" for i in ids)
+                return CONTESTED(
+                    f"services {owner} and {other} both claim the host name {name}; Traefik prefers {owner}",
+                    "remove the name from one service's label, or run: "
+                    "meshctl service update SERVICE --no-https",
+                )
+            return None
 
+        def check_host_names() -> None:
+            cluster.alarms.update(CONTESTED, conflict())
 
-FEATURE = Feature(_hooks)
+        yield Hooks(
+            parts=[self.documents],
+            on_event={Reloaded: lambda _: listener.settings_changed()},
+            tasks=[listener.run],
+            jobs=[Job(check_host_names)],
+            rulesets=[guard],
+        )

@@ -1,5 +1,6 @@
 """Membership: this host's address, keys and admission, and the departure of other hosts."""
 
+from collections.abc import Iterator
 from functools import partial
 
 from meshd import node
@@ -20,12 +21,16 @@ from meshd.hosts.checksums import Offload
 from meshd.hosts.expiry import Expiry
 from meshd.hosts.exposure import EXPOSED, exposed, secrets
 from meshd.hosts.mtuwatch import NARROWEST, MtuWatch, narrowest
+from meshd.hosts.narrowpaths import NarrowPaths
 from meshd.hosts.own_record import OwnRecord
 from meshd.hosts.ownaddress import OwnAddress
 from meshd.hosts.peers import ALONE, NAMESAKES, NoPeersWatch, check_tcp, namesakes
 from meshd.hosts.ringkeys import RingFile
 from meshd.hosts.routes import ROUTES
+from meshd.hosts.seeds import Seeds
 from meshd.model import Forgotten, Kind
+from meshd.monitor.prober import Prober
+from meshd.networks.grant_requests import GrantRequests
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.hooks import Hooks, Job, Update
 from meshd.runtime.reports import DevicesChanged
@@ -33,92 +38,122 @@ from meshd.state.store import Change
 from meshd.swim import events as swim
 
 
-def _hooks(cluster: Cluster) -> Hooks:
-    mtu, offload, own_address = MtuWatch(), Offload(), OwnAddress(cluster, cluster.bound)
-    ring_file = RingFile(cluster.settings.host.state_dir, cluster.node.sealer.keyring)
-    solitude, whereabouts = NoPeersWatch(), AddressChecks()
-    record, expiry = OwnRecord(cluster), Expiry(cluster)
+class HostsFeature(Feature):
+    """Manages this host's membership of the cluster."""
 
-    def forgotten(change: Change) -> None:
-        if isinstance(change.body, Forgotten) and change.key.id == cluster.me and change.before is None:
-            cluster.background(leave.end_forgotten, cluster, change.body)
-        elif change.body is not None and cluster.node.in_sync(cluster.now()):
-            cluster.background(leave.take_over, cluster)
+    routes = ROUTES
 
-    def host_changed(update: Update) -> None:
-        if update.sender is not None and update.key.id == cluster.me:
-            cluster.background(record.uphold)
-        if not cluster.operator:
-            cluster.background(operators.learn_operator, cluster)
+    def __init__(self, cluster: Cluster, seeds: Seeds, grant_requests: GrantRequests, prober: Prober) -> None:
+        self.cluster = cluster
+        self.seeds = seeds
+        self.grant_requests = grant_requests
+        self.prober = prober
+        self.mtu_watch = MtuWatch()
+        self.offload = Offload()
+        self.own_record = OwnRecord(cluster)
+        self.own_address = OwnAddress(cluster, cluster.bound)
+        self.ring_file = RingFile(cluster.settings.host.state_dir, cluster.node.sealer.keyring)
+        self.expiry = Expiry(cluster)
+        self.narrow_paths = NarrowPaths(cluster)
 
-    def recheck_admission(_: object) -> None:
-        if cluster.alarms.is_active(admission_checks.REFUSED):
-            admission_checks.look(cluster)
+    def hooks(self) -> Iterator[Hooks]:
+        """Check this host's identity, keys and address, and follow the other hosts' departures."""
+        cluster, own_record, own_address, expiry = (
+            self.cluster,
+            self.own_record,
+            self.own_address,
+            self.expiry,
+        )
+        no_peers, address_checks = NoPeersWatch(), AddressChecks()
 
-    def member_changed(event: object) -> None:
-        expiry.check()
-        recheck_admission(event)
+        def forgotten(change: Change) -> None:
+            if isinstance(change.body, Forgotten) and change.key.id == cluster.me and change.before is None:
+                cluster.background(leave.end_forgotten, cluster, change.body)
+            elif change.body is not None and cluster.node.in_sync(cluster.now()):
+                cluster.background(leave.take_over, cluster)
 
-    def ring_changed(event: node.RingChanged) -> None:
-        cluster.background(cluster.part(RingFile).keep, cluster)
-        recheck_admission(event)
-        # If a rotation leaves only one ring key, a host was expelled. That host may still have a TCP stream
-        # open, so close all streams.
-        if event.rotated and len(event.ring.keys) == 1:
-            cluster.streams.drop()
-        if event.rotated:
-            cluster.events.publish("key-rotated", key=f"{event.ring.primary.id:04x}")
+        def host_changed(update: Update) -> None:
+            if update.sender is not None and update.key.id == cluster.me:
+                cluster.background(own_record.uphold)
+            if not cluster.operator:
+                cluster.background(operators.learn_operator, cluster)
 
-    def check_addresses() -> None:
-        settled = cluster.node.in_sync(cluster.now())
-        whereabouts.look(cluster, cluster.node.heard_from, settled=settled)
+        def recheck_admission(_: object) -> None:
+            if cluster.alarms.is_active(admission_checks.REFUSED):
+                admission_checks.look(cluster)
 
-    return Hooks(
-        parts=[record, expiry, mtu, offload, own_address, ring_file],
-        on_record={Kind.FORGOTTEN: forgotten, Kind.HOST: host_changed},
-        on_event={
-            node.PathChanged: lambda _: mtu.look(cluster),
-            node.RingChanged: ring_changed,
-            node.JoinAsked: partial(cluster.background, invitations.admit, cluster),
-            node.Refused: lambda _: admission_checks.look(cluster),
-            swim.Cloned: partial(duplicate_id.found, cluster),
-            swim.MemberAlive: member_changed,
-            swim.MemberFailed: member_changed,
-            DevicesChanged: lambda _: own_address.changed(),
-        },
-        tasks=[own_address.run, partial(offload.run, cluster)],
-        jobs=[
-            Job(partial(health.check_disk, cluster)),
-            Job(record.check_clone),
-            Job(cluster.check_bridge_netfilter),
-            Job(lambda: cluster.alarms.update(EXPOSED, exposed(secrets(cluster.settings)))),
-            Job(lambda: cluster.alarms.update(NAMESAKES, namesakes(cluster.members.values()))),
-            Job(lambda: cluster.alarms.update(ALONE, solitude.look(cluster))),
-            Job(lambda: cluster.alarms.update(health.SHUT, health.shut(cluster.reconciler.blocked()))),
-            Job(partial(admission_checks.look, cluster)),
-            Job(partial(operators.look, cluster)),
-            Job(check_addresses),
-            Job(partial(check_tcp, cluster)),
-            Job(lambda: cluster.alarms.update(reinstalled.REPLACED, reinstalled.unsettled(cluster))),
-            Job(record.uphold),
-            Job(partial(ring_file.keep, cluster)),
-            Job(partial(ringkeys.change_if_due, cluster)),
-            Job(partial(operators.drop_former, cluster)),
-            Job(partial(reinstalled.succeed, cluster), needs_sync=True),
-            Job(partial(leave.take_over, cluster), needs_sync=True),
-            Job(partial(leave.hand_back, cluster), needs_sync=True),
-            Job(partial(admission_checks.check_stranded_networks, cluster), needs_sync=True),
-            Job(partial(leave.name_successors, cluster), needs_sync=True),
-            Job(expiry.check),
-            Job(partial(mtu.look, cluster)),
-        ],
-        queries=[
-            invitations.LIST.answered_by(partial(invitations.issued_here, cluster)),
-            invitations.REVOKE.answered_by(partial(invitations.revoke_here, cluster)),
-            paths.QUERY.answered_by(partial(paths.measured, cluster)),
-            NARROWEST.answered_by(partial(narrowest, cluster)),
-        ],
-    )
+        def member_changed(event: object) -> None:
+            expiry.check()
+            recheck_admission(event)
 
+        def ring_changed(event: node.RingChanged) -> None:
+            cluster.background(cluster.part(RingFile).keep, cluster)
+            recheck_admission(event)
+            # If a rotation leaves only one ring key, a host was expelled. That host may still have a TCP
+            # stream open, so close all streams.
+            if event.rotated and len(event.ring.keys) == 1:
+                cluster.streams.drop()
+            if event.rotated:
+                cluster.events.publish("key-rotated", key=f"{event.ring.primary.id:04x}")
 
-FEATURE = Feature(_hooks, ROUTES)
+        def check_addresses() -> None:
+            settled = cluster.node.in_sync(cluster.now())
+            address_checks.look(cluster, cluster.node.heard_from, settled=settled)
+
+        yield Hooks(
+            parts=[own_record, expiry, self.mtu_watch, self.offload, own_address, self.ring_file, self.seeds],
+            on_record={Kind.FORGOTTEN: forgotten, Kind.HOST: host_changed},
+            on_event={
+                node.PathChanged: lambda _: self.mtu_watch.look(cluster),
+                node.RingChanged: ring_changed,
+                node.JoinAsked: partial(cluster.background, invitations.admit, cluster),
+                node.Refused: lambda _: admission_checks.look(cluster),
+                swim.Cloned: partial(duplicate_id.found, cluster),
+                swim.MemberAlive: member_changed,
+                swim.MemberFailed: member_changed,
+                DevicesChanged: lambda _: own_address.changed(),
+            },
+            tasks=[own_address.run, partial(self.offload.run, cluster)],
+            jobs=[
+                Job(partial(health.check_disk, cluster)),
+                Job(own_record.check_clone),
+                Job(cluster.check_bridge_netfilter),
+                Job(lambda: cluster.alarms.update(EXPOSED, exposed(secrets(cluster.settings)))),
+                Job(lambda: cluster.alarms.update(NAMESAKES, namesakes(cluster.members.values()))),
+                Job(lambda: cluster.alarms.update(ALONE, no_peers.look(cluster))),
+                Job(lambda: cluster.alarms.update(health.SHUT, health.shut(cluster.reconciler.blocked()))),
+                Job(partial(admission_checks.look, cluster)),
+                Job(partial(operators.look, cluster)),
+                Job(check_addresses),
+                Job(partial(check_tcp, cluster)),
+                Job(lambda: cluster.alarms.update(reinstalled.REPLACED, reinstalled.unsettled(cluster))),
+                Job(own_record.uphold),
+                Job(partial(self.ring_file.keep, cluster)),
+                Job(partial(ringkeys.change_if_due, cluster)),
+                Job(partial(operators.drop_former, cluster)),
+                Job(partial(reinstalled.succeed, cluster), needs_sync=True),
+                Job(partial(leave.take_over, cluster), needs_sync=True),
+                Job(partial(leave.hand_back, cluster), needs_sync=True),
+                Job(partial(admission_checks.check_stranded_networks, cluster), needs_sync=True),
+                Job(partial(leave.name_successors, cluster), needs_sync=True),
+                Job(expiry.check),
+                Job(partial(self.mtu_watch.look, cluster)),
+            ],
+            queries=[
+                invitations.LIST.answered_by(partial(invitations.issued_here, cluster)),
+                invitations.REVOKE.answered_by(partial(invitations.revoke_here, cluster)),
+                paths.QUERY.answered_by(partial(paths.measured, cluster)),
+                NARROWEST.answered_by(partial(narrowest, cluster)),
+            ],
+        )
+        yield Hooks(
+            parts=[self.narrow_paths],
+            on_record={Kind.ENDPOINT: self.narrow_paths.endpoint_changed},
+            on_event={
+                node.PathChanged: self.narrow_paths.path_changed,
+                DevicesChanged: self.narrow_paths.device_changed,
+            },
+            tasks=[self.narrow_paths.run, self.narrow_paths.listen],
+            on_leave=[self.narrow_paths.withdraw],
+            rulesets=[self.narrow_paths.ruleset],
+        )

@@ -18,16 +18,15 @@ import structlog
 import trio
 
 from meshd.errors import KernelError
-from meshd.feature import Feature
 from meshd.kernel.firewall import nflog
-from meshd.model import EndpointId, HostId, Kind, Network, NetworkId
+from meshd.model import EndpointId, HostId, Network, NetworkId
 from meshd.node import PathChanged
 from meshd.plan import clamp
 from meshd.plan.elements import Elements
 from meshd.plan.served import entry_mac
 from meshd.runtime import wakeups
 from meshd.runtime.cluster import Cluster
-from meshd.runtime.hooks import Hooks, Update
+from meshd.runtime.hooks import Update
 from meshd.runtime.reports import DevicesChanged
 from meshd.state.networks.encrypted import is_encrypted, overlay_needs, overlay_overhead
 
@@ -235,18 +234,3 @@ def _addresses(error: bytes) -> tuple[bytes, bytes]:
 def _room(path_mtu: int, vtep: bytes, network: Network) -> int:
     """Return the size of the largest container packet that fits a path."""
     return path_mtu - overlay_overhead(path_mtu, vtep, encrypted=is_encrypted(network))
-
-
-def _hooks(cluster: Cluster) -> Hooks:
-    paths = NarrowPaths(cluster)
-    return Hooks(
-        parts=[paths],
-        on_record={Kind.ENDPOINT: paths.endpoint_changed},
-        on_event={PathChanged: paths.path_changed, DevicesChanged: paths.device_changed},
-        tasks=[paths.run, paths.listen],
-        on_leave=[paths.withdraw],
-        rulesets=[paths.ruleset],
-    )
-
-
-FEATURE = Feature(_hooks)

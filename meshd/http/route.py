@@ -2,11 +2,13 @@
 
 A handler's signature is the route's contract, from which the OpenAPI description is generated:
 
-    async def create(call: Call, body: Wanted) -> Made[Shown]:
+    async def create(editor: Editor, call: Call, body: Wanted) -> Made[Shown]:
         '''The first line is the summary. The rest is the description.'''
 
-``body``, if present, is decoded from the request's JSON, and is optional if it has a default. The result is
-encoded as JSON. A handler that encodes its own answer returns ``Annotated[Response, Content(...)]``.
+The parameters before ``call`` are the handler's dependencies: each receives the attribute of that name of
+the feature that lists the route. ``body``, if present, is decoded from the request's JSON, and is optional if
+it has a default. The result is encoded as JSON. A handler that encodes its own answer returns
+``Annotated[Response, Content(...)]``.
 """
 
 import functools
@@ -112,14 +114,19 @@ class Route(NamedTuple):
         """The handler's request and response types."""
         return _contract(self.handler)
 
-    async def answer(self, call: Call) -> Response:
+    def dependencies(self, feature: object) -> list[object]:
+        """Return the attributes of ``feature`` that the handler's parameters before ``call`` name."""
+        parameters = self.handler.__code__.co_varnames
+        return [getattr(feature, name) for name in parameters[: parameters.index("call")]]
+
+    async def answer(self, feature: object, call: Call) -> Response:
         """Validate the request, run the handler, and encode its result. Raises MeshdError."""
         self._check_query(call.request.query)
         body, optional, _ = self.contract
         if body is None or (optional and not call.request.body):
-            result = await self.handler(call)
+            result = await self.handler(*self.dependencies(feature), call)
         else:
-            result = await self.handler(call, decode(call.request.body, body))
+            result = await self.handler(*self.dependencies(feature), call, decode(call.request.body, body))
         if isinstance(result, Made):
             return json_response(result.value, 201 if result.new else 200)
         return result if isinstance(result, Response) else json_response(result)

@@ -1,6 +1,8 @@
 """The data plane monitor: its task, nftables rules, messages and metrics."""
 
+from collections.abc import Iterator, Sequence
 from functools import partial
+from typing import ClassVar
 
 from meshd.feature import Feature, Metric
 from meshd.messages import PathAnswer, PathAsk
@@ -9,43 +11,50 @@ from meshd.monitor.local import LocalChecks
 from meshd.monitor.prober import QUERY, Prober, transport
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.hooks import Hooks, Job
+from meshd.runtime.tables import Tables
 from meshd.swim.events import LinkCut
 
 
-def _hooks(cluster: Cluster) -> Hooks:
-    prober, local = Prober(cluster), LocalChecks(cluster)
-    path_records = (Kind.ENDPOINT, Kind.NETWORK, Kind.SERVICE, Kind.MEMBER, Kind.HOST)
-    return Hooks(
-        parts=[prober, local],
-        jobs=[Job(local.run)],
-        on_record=dict.fromkeys(path_records, prober.changed),
-        on_event={LinkCut: prober.link_changed},
-        on_message={PathAsk: partial(cluster.background, prober.answer), PathAnswer: prober.answered},
-        tasks=[prober.run],
-        rulesets=[prober.ruleset],
-        queries=[QUERY.answered_by(prober.answer_query)],
+class MonitorFeature(Feature):
+    """Probes the VXLAN and WireGuard paths to other hosts."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self.cluster = cluster
+        self.prober = Prober(cluster)
+        self.local_checks = LocalChecks(cluster)
+
+    metrics: ClassVar[Sequence[Metric["MonitorFeature"]]] = (
+        Metric(
+            "path_broken",
+            "1 for each path from or to this host on which no container traffic passes.",
+            lambda monitor: _broken(monitor.cluster, monitor.prober),
+            ("from", "to", "transport"),
+        ),
+        Metric(
+            "path_tests",
+            "Tests of the data path to other hosts.",
+            lambda monitor: monitor.prober.results,
+            ("result",),
+            counter=True,
+        ),
     )
 
+    def hooks(self) -> Iterator[Hooks]:
+        """Probe the paths, and answer other hosts' probes."""
+        cluster, prober = self.cluster, self.prober
+        path_records = (Kind.ENDPOINT, Kind.NETWORK, Kind.SERVICE, Kind.MEMBER, Kind.HOST)
+        yield Hooks(
+            parts=[prober, self.local_checks],
+            jobs=[Job(self.local_checks.run)],
+            on_record=dict.fromkeys(path_records, prober.changed),
+            on_event={LinkCut: prober.link_changed},
+            on_message={PathAsk: partial(cluster.background, prober.answer), PathAnswer: prober.answered},
+            tasks=[prober.run],
+            rulesets=[prober.ruleset],
+            queries=[QUERY.answered_by(prober.answer_query)],
+        )
 
-def _broken(cluster: Cluster) -> dict[tuple[str, str, str], float]:
-    name, outages = cluster.host_name, cluster.part(Prober).outages()
+
+def _broken(tables: Tables, prober: Prober) -> dict[tuple[str, str, str], float]:
+    name, outages = tables.host_name, prober.outages()
     return {(name(each.source), name(each.target), transport(each.encrypted)): 1 for each in outages}
-
-
-METRICS = (
-    Metric(
-        "path_broken",
-        "1 for each path from or to this host on which no container traffic passes.",
-        _broken,
-        ("from", "to", "transport"),
-    ),
-    Metric(
-        "path_tests",
-        "Tests of the data path to other hosts.",
-        lambda cluster: cluster.part(Prober).results,
-        ("result",),
-        counter=True,
-    ),
-)
-
-FEATURE = Feature(_hooks, metrics=METRICS)

@@ -1,5 +1,6 @@
 """Networks: their API routes, and the hooks and jobs that complete the removal of a network."""
 
+from collections.abc import Iterator
 from functools import partial
 
 from meshd.feature import Feature
@@ -13,29 +14,38 @@ from meshd.networks.removal import finish_removals, keep_if_in_use
 from meshd.networks.routes import ROUTES
 from meshd.runtime import clusterlock
 from meshd.runtime.cluster import Cluster
+from meshd.runtime.clusterlock import ClusterLock
 from meshd.runtime.hooks import Hooks, Job
 from meshd.state.store import Change
 
 
-def _hooks(cluster: Cluster) -> Hooks:
-    asks, locks = GrantRequests(cluster), clusterlock.ClusterLock(cluster)
+class NetworksFeature(Feature):
+    """Creates, changes and removes networks."""
 
-    def network_changed(change: Change) -> None:
-        if isinstance(change.former, Network) and change.item is not None and change.item.dead:
-            cluster.background(keep_if_in_use, cluster, change.before)
+    routes = ROUTES
 
-    return Hooks(
-        parts=[asks, locks],
-        queries=[clusterlock.QUERY.answered_by(locks.answer)],
-        on_message={BlockAnswer: asks.answered, Held: asks.held},
-        on_record={Kind.NETWORK: network_changed, Kind.LOCAL_NETWORK: network_changed},
-        jobs=[
-            Job(ConflictWatch(cluster).check),
-            Job(OverlapWatch(cluster).check),
-            Job(partial(finish_removals, cluster)),
-            Job(partial(ensure_bridge, cluster)),
-        ],
-    )
+    def __init__(self, cluster: Cluster, grant_requests: GrantRequests, cluster_lock: ClusterLock) -> None:
+        self.cluster = cluster
+        self.grant_requests = grant_requests
+        self.cluster_lock = cluster_lock
 
+    def hooks(self) -> Iterator[Hooks]:
+        """Complete removals, and report conflicts between networks."""
+        cluster, grant_requests = self.cluster, self.grant_requests
 
-FEATURE = Feature(_hooks, ROUTES)
+        def network_changed(change: Change) -> None:
+            if isinstance(change.former, Network) and change.item is not None and change.item.dead:
+                cluster.background(keep_if_in_use, cluster, change.before)
+
+        yield Hooks(
+            parts=[grant_requests, self.cluster_lock],
+            queries=[clusterlock.QUERY.answered_by(self.cluster_lock.answer)],
+            on_message={BlockAnswer: grant_requests.answered, Held: grant_requests.held},
+            on_record={Kind.NETWORK: network_changed, Kind.LOCAL_NETWORK: network_changed},
+            jobs=[
+                Job(ConflictWatch(cluster).check),
+                Job(OverlapWatch(cluster).check),
+                Job(partial(finish_removals, cluster)),
+                Job(partial(ensure_bridge, cluster)),
+            ],
+        )

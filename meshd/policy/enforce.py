@@ -3,24 +3,16 @@
 import contextlib
 import sys
 from collections import Counter
-from pathlib import Path
 
 from meshd import shell
 from meshd.alarms import AlarmKind
-from meshd.dns.server import Resolver
-from meshd.endpoints.adoption import Adoption
 from meshd.errors import KernelError
-from meshd.feature import Feature
-from meshd.model import Endpoint, Grant, Isolation, Kind, text_id
+from meshd.model import text_id
 from meshd.plan import names
 from meshd.policy.chains import OUTCOMES, OVERFLOW
-from meshd.policy.connections import Connections
 from meshd.policy.records import Policies
 from meshd.policy.tables import DIRECTIONS, PolicyTables
-from meshd.policy.tracker import Tracker
 from meshd.runtime.cluster import Cluster
-from meshd.runtime.hooks import Hooks, Job
-from meshd.state.store import Change
 
 REFUSED = AlarmKind("policy-refused", check="policy", fatal=True)
 LOST = AlarmKind("policy-lost", check="policy")
@@ -112,58 +104,3 @@ class Enforcer:
             )
         for kind, alarm in ((REFUSED, refused), (LOST, lost), (FULL, full)):
             cluster.alarms.update(kind, alarm)
-
-
-def _hooks(cluster: Cluster) -> Hooks:
-    enforcer = Enforcer(cluster, cluster.part(Policies))
-    tables = enforcer.tables
-    table = f"{names.table(cluster.settings.vxlan.port)}_{tables.name}"
-    copy = Connections(table, Path(cluster.settings.host.run_dir) / "connections")
-    tables.restore, tracker = copy.starting, Tracker(cluster.reconciler, tables, copy)
-    cluster.part(Resolver).listeners.append(tables.set_resolvers)
-    tables.unadopted = lambda: {
-        port: each.network
-        for port, each in cluster.part(Adoption).waiting.items()
-        if each.network in cluster.kept
-    }
-
-    def endpoint_changed(change: Change) -> None:
-        for network in {each.network for each in (change.former, change.body) if isinstance(each, Endpoint)}:
-            tables.endpoint_changed(change.key.id, network)
-        if isinstance(former := change.former, Endpoint):
-            now = change.body
-            if not isinstance(now, Endpoint) or now.created_ms != former.created_ms:
-                port = names.veth(change.key.id) if former.host == cluster.me else ""
-                tracker.endpoint_ended({*former.ips}, port)
-
-    def attachment_changed(change: Change) -> None:
-        tables.endpoint_changed(change.key.id, None)
-
-    def network_changed(change: Change) -> None:
-        tables.network_changed(change.key.id)
-
-    def grant_changed(change: Change) -> None:
-        if isinstance(grant := change.body or change.former, Grant):  # a grant may add a subnet
-            tables.network_changed(grant.network)
-
-    def isolation_changed(change: Change) -> None:
-        if change.item is not None and isinstance(change.item.body, Isolation):
-            tables.recorded.add(change.item.body.network)
-            tables.release_lost()
-
-    return Hooks(
-        parts=[enforcer],
-        rulesets=[tables],
-        index=dict.fromkeys((Kind.ISOLATION, Kind.LOCAL_ISOLATION), isolation_changed),
-        on_record={
-            **dict.fromkeys((Kind.ENDPOINT, Kind.LOCAL_ENDPOINT), endpoint_changed),
-            **dict.fromkeys((Kind.NETWORK, Kind.LOCAL_NETWORK), network_changed),
-            Kind.ATTACHMENT: attachment_changed,
-            Kind.GRANT: grant_changed,
-        },
-        tasks=[enforcer.start, tracker.run],
-        jobs=[Job(enforcer.maintain)],
-    )
-
-
-FEATURE = Feature(_hooks)

@@ -1,72 +1,216 @@
-"""Connects network policy to the daemon: records, routes, queries and events. enforce.py adds nftables."""
+"""Connects network policy to the daemon: records, nftables tables, routes, queries and events."""
 
+from collections.abc import Iterator, Sequence
 from functools import partial
+from pathlib import Path
+from typing import ClassVar
 
-from meshd.feature import Feature
-from meshd.model import Isolation, Kind, Rule, Service, text_id
-from meshd.policy import barrier, denied, enforceable, propagation, records, requests
+from meshd.dns.server import Resolver
+from meshd.endpoints.adoption import Adoption
+from meshd.feature import Feature, Metric
+from meshd.model import Endpoint, Grant, Isolation, Kind, Rule, Service, text_id
+from meshd.plan import names
+from meshd.policy import barrier, denied, domains, enforceable, newrules, propagation, records, requests
 from meshd.policy.apply import routes as apply
+from meshd.policy.connections import Connections
+from meshd.policy.domains import DomainRules
 from meshd.policy.editor import Editor
 from meshd.policy.enforce import Enforcer
-from meshd.policy.metrics import METRICS
+from meshd.policy.handover import Handover
+from meshd.policy.ledger import Ledger
 from meshd.policy.recorder import Recorder
 from meshd.policy.records import Policies
 from meshd.policy.routes import ROUTES
 from meshd.policy.served import owner_labels, served
+from meshd.policy.tracker import Tracker
 from meshd.policy.twins import Merger
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.hooks import Hooks, Job
+from meshd.runtime.tables import Tables
 from meshd.services.dataplane import DataPlane
 from meshd.services.spec import settings_of
+from meshd.state.internet import host_addresses
 from meshd.state.store import Change
 
 
-def _hooks(cluster: Cluster) -> Hooks:
-    policies, recorder, merger = Policies(), Recorder(cluster), Merger(cluster)
+class PolicyFeature(Feature):
+    """Stores isolations and rules, and enforces them for this host's endpoints."""
 
-    def entry_changed(change: Change) -> None:
-        _publish(cluster, change)
-        merger.record_changed(change)
+    routes = (*ROUTES, *apply.ROUTES)
 
-    def index_service(change: Change) -> None:
-        if isinstance(now := change.body, Service):
-            policies.put_service(
-                now.network,
-                now.name,
-                served(now.name, settings_of(now), now.ips)._replace(owner=owner_labels(now)),
-            )
-        elif isinstance(gone := change.former, Service):
-            policies.put_service(gone.network, gone.name, None)
+    def __init__(
+        self, cluster: Cluster, resolver: Resolver, adoption: Adoption, data_plane: DataPlane
+    ) -> None:
+        self.cluster = cluster
+        self.adoption = adoption
+        self.data_plane = data_plane
+        self.policies = policies = Policies()
+        self.editor = Editor(cluster, policies)
+        self.enforcer = Enforcer(cluster, policies)
+        self.domain_rules = DomainRules(cluster, policies)
+        self.recorder = Recorder(cluster)
+        self.merger = Merger(cluster)
+        self.ledger = Ledger(cluster.store, cluster.networks, self.enforcer.tables.lost)
+        self.handover = Handover()
+        resolver.listeners.append(self.enforcer.tables.set_resolvers)
+        resolver.directory.watch_of = self.domain_rules.watch_of
 
-    async def programmed() -> str:
-        await cluster.part(DataPlane).settled()
-        await cluster.reconciler.settled()
-        error = cluster.part(Enforcer).tables.error
-        return "" if error is None else error.what
-
-    return Hooks(
-        parts=[policies, Editor(cluster, policies), recorder, merger],
-        index={
-            **dict.fromkeys(records.KINDS, policies.follow),
-            **dict.fromkeys((Kind.SERVICE, Kind.LOCAL_SERVICE), index_service),
-        },
-        on_record={
-            **dict.fromkeys(records.KINDS, entry_changed),
-            **dict.fromkeys((Kind.NETWORK, Kind.LOCAL_NETWORK, Kind.SERVICE), merger.record_changed),
-            **dict.fromkeys((Kind.ENDPOINT, Kind.LOCAL_ENDPOINT), recorder.endpoint_changed),
-        },
-        tasks=[recorder.run, merger.run],
-        jobs=[
-            Job(partial(enforceable.update_alarms, cluster, policies)),
-            Job(partial(barrier.update_alarm, cluster)),
-            Job(recorder.read),
-        ],
-        queries=[
-            propagation.QUERY.answered_by(partial(propagation.answer, cluster, programmed)),
-            enforceable.QUERY.answered_by(partial(enforceable.answer, cluster)),
-            denied.QUERY.answered_by(partial(denied.answer, cluster)),
-        ],
+    metrics: ClassVar[Sequence[Metric["PolicyFeature"]]] = (
+        Metric(
+            "policy_denied_packets",
+            "Packets of this host's isolated endpoints that no rule allowed: dropped, or only audited.",
+            lambda policy: _denied_packets(policy.enforcer),
+            ("direction", "verdict"),
+            counter=True,
+        ),
+        Metric(
+            "policy_entries",
+            "Isolations and rules that this host knows.",
+            lambda policy: _entries(policy.cluster, policy.policies),
+            ("kind",),
+        ),
     )
+
+    def hooks(self) -> Iterator[Hooks]:
+        """Follow the records, and keep the policy's nftables tables current."""
+        yield self._record_hooks()
+        yield self._enforcement_hooks()
+        yield Hooks(
+            parts=[self.ledger],
+            rulesets=[self.ledger],
+            index=dict.fromkeys(records.KINDS, self.ledger.follow),
+            on_record=dict.fromkeys((Kind.NETWORK, Kind.LOCAL_NETWORK), self.ledger.network_changed),
+        )
+        yield self._outside_hooks()
+        yield Hooks(parts=[self.handover], rulesets=[self.handover], tasks=[self._delete_handover_table])
+
+    async def _delete_handover_table(self) -> None:
+        """As a task, this runs once the policy's own rules are in the kernel."""
+        self.handover.put("all", {})
+
+    def _record_hooks(self) -> Hooks:
+        """Follow the records, merge those of twins, and answer other hosts."""
+        cluster, policies, recorder, merger = self.cluster, self.policies, self.recorder, self.merger
+
+        def entry_changed(change: Change) -> None:
+            _publish(cluster, change)
+            merger.record_changed(change)
+
+        def index_service(change: Change) -> None:
+            if isinstance(now := change.body, Service):
+                policies.put_service(
+                    now.network,
+                    now.name,
+                    served(now.name, settings_of(now), now.ips)._replace(owner=owner_labels(now)),
+                )
+            elif isinstance(gone := change.former, Service):
+                policies.put_service(gone.network, gone.name, None)
+
+        async def programmed() -> str:
+            await self.data_plane.settled()
+            await cluster.reconciler.settled()
+            error = self.enforcer.tables.error
+            return "" if error is None else error.what
+
+        return Hooks(
+            parts=[policies, self.editor, recorder, merger],
+            index={
+                **dict.fromkeys(records.KINDS, policies.follow),
+                **dict.fromkeys((Kind.SERVICE, Kind.LOCAL_SERVICE), index_service),
+            },
+            on_record={
+                **dict.fromkeys(records.KINDS, entry_changed),
+                **dict.fromkeys((Kind.NETWORK, Kind.LOCAL_NETWORK, Kind.SERVICE), merger.record_changed),
+                **dict.fromkeys((Kind.ENDPOINT, Kind.LOCAL_ENDPOINT), recorder.endpoint_changed),
+            },
+            tasks=[recorder.run, merger.run],
+            jobs=[
+                Job(partial(enforceable.update_alarms, cluster, policies)),
+                Job(partial(barrier.update_alarm, cluster)),
+                Job(recorder.read),
+            ],
+            queries=[
+                propagation.QUERY.answered_by(partial(propagation.answer, cluster, programmed)),
+                enforceable.QUERY.answered_by(partial(enforceable.answer, cluster)),
+                denied.QUERY.answered_by(partial(denied.answer, cluster)),
+            ],
+        )
+
+    def _enforcement_hooks(self) -> Hooks:
+        """Feed record changes to the policy's nftables table."""
+        cluster, enforcer = self.cluster, self.enforcer
+        tables = enforcer.tables
+        table = f"{names.table(cluster.settings.vxlan.port)}_{tables.name}"
+        copy = Connections(table, Path(cluster.settings.host.run_dir) / "connections")
+        tables.restore, tracker = copy.starting, Tracker(cluster.reconciler, tables, copy)
+        tables.unadopted = lambda: {
+            port: each.network for port, each in self.adoption.waiting.items() if each.network in cluster.kept
+        }
+
+        def endpoint_changed(change: Change) -> None:
+            for network in {
+                each.network for each in (change.former, change.body) if isinstance(each, Endpoint)
+            }:
+                tables.endpoint_changed(change.key.id, network)
+            if isinstance(former := change.former, Endpoint):
+                now = change.body
+                if not isinstance(now, Endpoint) or now.created_ms != former.created_ms:
+                    port = names.veth(change.key.id) if former.host == cluster.me else ""
+                    tracker.endpoint_ended({*former.ips}, port)
+
+        def attachment_changed(change: Change) -> None:
+            tables.endpoint_changed(change.key.id, None)
+
+        def network_changed(change: Change) -> None:
+            tables.network_changed(change.key.id)
+
+        def grant_changed(change: Change) -> None:
+            if isinstance(grant := change.body or change.former, Grant):  # a grant may add a subnet
+                tables.network_changed(grant.network)
+
+        def isolation_changed(change: Change) -> None:
+            if change.item is not None and isinstance(change.item.body, Isolation):
+                tables.recorded.add(change.item.body.network)
+                tables.release_lost()
+
+        return Hooks(
+            parts=[enforcer],
+            rulesets=[tables],
+            index=dict.fromkeys((Kind.ISOLATION, Kind.LOCAL_ISOLATION), isolation_changed),
+            on_record={
+                **dict.fromkeys((Kind.ENDPOINT, Kind.LOCAL_ENDPOINT), endpoint_changed),
+                **dict.fromkeys((Kind.NETWORK, Kind.LOCAL_NETWORK), network_changed),
+                Kind.ATTACHMENT: attachment_changed,
+                Kind.GRANT: grant_changed,
+            },
+            tasks=[enforcer.start, tracker.run],
+            jobs=[Job(enforcer.maintain)],
+        )
+
+    def _outside_hooks(self) -> Hooks:
+        """Keep the addresses behind the selectors ``domain:NAME`` and ``internet`` current."""
+        cluster, rules, tables = self.cluster, self.domain_rules, self.enforcer.tables
+        tables.lookups, rules.on_change = rules.lookups, tables.lookups_changed
+        tables.host_addresses = lambda: host_addresses(cluster.hosts.values())
+
+        def endpoint_changed(change: Change) -> None:
+            if isinstance(endpoint := change.body or change.former, Endpoint) and endpoint.host == cluster.me:
+                rules.endpoint_changed(change.key.id)
+
+        return Hooks(
+            parts=[rules],
+            on_record={
+                **dict.fromkeys((Kind.ENDPOINT, Kind.LOCAL_ENDPOINT), endpoint_changed),
+                Kind.ATTACHMENT: lambda change: rules.endpoint_changed(change.key.id),
+                **dict.fromkeys((Kind.HOST, Kind.FORGOTTEN), lambda _: tables.hosts_changed()),
+            },
+            jobs=[
+                Job(rules.expire),
+                Job(rules.prune, needs_sync=True, every_s=domains.PRUNE_S),
+                Job(lambda: newrules.update_alarm(cluster, self.policies)),
+            ],
+            queries=[domains.QUERY.answered_by(rules.answer)],
+        )
 
 
 def _publish(cluster: Cluster, change: Change) -> None:
@@ -83,4 +227,14 @@ def _publish(cluster: Cluster, change: Change) -> None:
         cluster.events.publish("policy-removed", network=network, id=id_, entry=what, text=text)
 
 
-FEATURE = Feature(_hooks, (*ROUTES, *apply.ROUTES), METRICS)
+def _denied_packets(enforcer: Enforcer) -> dict[tuple[str, str], int]:
+    totals = enforcer.totals().items()
+    return {(direction, "audit" if audit else "dropped"): packets for (direction, audit), packets in totals}
+
+
+def _entries(tables: Tables, policies: Policies) -> dict[str, int]:
+    live = [policy for id_, policy in policies.networks.items() if id_ in tables.networks]
+    return {
+        "isolation": sum(len(policy.isolations) for policy in live),
+        "rule": sum(len(policy.rules) for policy in live),
+    }

@@ -12,14 +12,12 @@ priority. So without any policy rules, nothing is marked and the endpoints stay 
 from pathlib import Path
 from string import Template
 
-from meshd.feature import Feature
 from meshd.plan import barrier, names
 from meshd.plan.elements import SetSpec
 from meshd.plan.rulesets import Ruleset
 from meshd.policy.enforce import Enforcer
 from meshd.policy.ledger import Ledger
 from meshd.runtime.cluster import Cluster
-from meshd.runtime.hooks import Hooks
 
 _UNJUDGED = "0:39"  # the priority with which a packet enters the policy's rules
 _ENTERED = 0x40000000  # this bit of the mark shows that the table already existed when the packet entered
@@ -102,15 +100,3 @@ async def at_stop(cluster: Cluster) -> None:
             "all", dict.fromkeys([*ports, *(each for each in wanted if each.set in _RESOLVERS)], b"")
         )
         await cluster.reconciler.settled()
-
-
-def _hooks(_cluster: Cluster) -> Hooks:
-    handover = Handover()
-
-    async def delete_table() -> None:  # as a task, this runs once the policy's own rules are in the kernel
-        handover.put("all", {})
-
-    return Hooks(parts=[handover], rulesets=[handover], tasks=[delete_table])
-
-
-FEATURE = Feature(_hooks)

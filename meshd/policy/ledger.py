@@ -9,14 +9,12 @@ from collections.abc import Container, Mapping
 
 import structlog
 
-from meshd.feature import Feature
 from meshd.model import Isolation, Item, Kind, NetworkId, Rule, text_id
 from meshd.plan.elements import Element, SetSpec, key_fields
 from meshd.plan.rulesets import Ruleset
 from meshd.policy import records, requests
 from meshd.policy.enforce import Enforcer
 from meshd.runtime.cluster import Cluster
-from meshd.runtime.hooks import Hooks
 from meshd.state.store import Change, Store
 
 log = structlog.get_logger("meshd.policy")
@@ -111,16 +109,3 @@ async def at_start(cluster: Cluster) -> None:
             log.warning("the stored state has a rule that was removed", id=text_id(item.id), rule=rule)
     if revived:
         await cluster.commit([records.ended(item, cluster.me) for item in revived])
-
-
-def _hooks(cluster: Cluster) -> Hooks:
-    ledger = Ledger(cluster.store, cluster.networks, cluster.part(Enforcer).tables.lost)
-    return Hooks(
-        parts=[ledger],
-        rulesets=[ledger],
-        index=dict.fromkeys(records.KINDS, ledger.follow),
-        on_record=dict.fromkeys((Kind.NETWORK, Kind.LOCAL_NETWORK), ledger.network_changed),
-    )
-
-
-FEATURE = Feature(_hooks)

@@ -83,8 +83,8 @@ class Drivers(NamedTuple):
 class Cluster(Tables):
     """One host's view of the cluster.
 
-    The drivers (gossip, streams, reconciler, WireGuard) and the features need a reference to this object. So
-    the constructor creates them itself, by calling ``connect`` and then each function in ``features``.
+    The drivers (gossip, streams, reconciler, WireGuard) need a reference to this object, so the constructor
+    creates them by calling ``connect``. The lookup tables stay empty until ``load``.
     """
 
     def __init__(
@@ -103,7 +103,6 @@ class Cluster(Tables):
         bound: Address,
         kernel: Namespace,
         connect: Callable[["Cluster"], Drivers],
-        features: Iterable[Callable[["Cluster"], Hooks]],
         former_operators: tuple[bytes, ...] = (),
         tunnel_key: bytes = b"",
     ) -> None:
@@ -143,15 +142,17 @@ class Cluster(Tables):
         self.bridge_netfilter = brnetfilter.is_loaded()
         self.left = trio.Event()
         self.gossip, self.streams, self.reconciler, self.wireguard = connect(self)
-        self.started_at = now = self.now()
-        for feature in features:
-            hooks = feature(self)
+        self.started_at = self.now()
+
+    def load(self, features: Iterable[Hooks]) -> None:
+        """Register the features' hooks, then fill all lookup tables from the store."""
+        for hooks in features:
             self.hooks.add(hooks)
             for ruleset in hooks.rulesets:
                 self.reconciler.manage(ruleset)
-        for item in store.everything():
+        for item in self.store.everything():
             change = Change(item.key, item, None)
-            self.derive(change, now)
+            self.derive(change, self.started_at)
             self.hooks.index(change)
 
     def part(self, form: type[T]) -> T:

@@ -227,9 +227,8 @@ def endpoint_fields(cluster: Tables, id_: EndpointId, endpoint: Endpoint) -> dic
     }
 
 
-def hooks(cluster: Cluster) -> Hooks:
+def hooks(events: EventLog) -> Hooks:
     """Connect an EventLog to the changes that it reports."""
-    events = EventLog(cluster)
 
     def grant_stored(change: Change) -> None:
         if isinstance(change.body, Grant):

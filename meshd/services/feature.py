@@ -1,84 +1,199 @@
-"""Connects services to the daemon: their lookup table, data plane, API routes and periodic jobs."""
+"""Connects services to the daemon: their data plane, their backends' health, API routes and jobs."""
 
-import functools
-from typing import cast
+from collections.abc import Iterator, Sequence
+from functools import partial
+from typing import ClassVar, cast
 
-from meshd.feature import Feature
+from meshd.dns.server import Resolver
+from meshd.endpoints.propagation import Propagation
+from meshd.feature import Feature, Metric
 from meshd.model import Endpoint, HostId, Kind, Rank, Service
+from meshd.monitor.prober import Prober
+from meshd.networks.grant_requests import GrantRequests
 from meshd.runtime.cluster import Cluster
+from meshd.runtime.clusterlock import ClusterLock
 from meshd.runtime.hooks import Hooks, Job
-from meshd.services import hostports, manage, pins, records
+from meshd.runtime.reports import PortsChanged
+from meshd.services import backend_routes, drain, health, hostports, manage, pins, records
+from meshd.services.checker import Checker
 from meshd.services.dataplane import DataPlane
+from meshd.services.declarations import Declarations
+from meshd.services.declared import Declared
+from meshd.services.dnsnames import DnsNames
+from meshd.services.linkwatch import LinkWatch
+from meshd.services.liveness import Liveness
+from meshd.services.monitor import Monitor
+from meshd.services.ports.watch import PortWatch
+from meshd.services.projects import Projects
 from meshd.services.routes import ROUTES
 from meshd.services.table import ServiceTable
 from meshd.state.store import Change
 
 RECHECK_S = 10.0
+DECLARED_AGAIN_S = 5.0  # interval for restoring declared services, and for retrying labels that failed
 
 
-def _hooks(cluster: Cluster) -> Hooks:
-    table = ServiceTable(cluster.networks, cluster.endpoints)
-    plane = DataPlane(cluster, table)
-    exchange = pins.PinExchange(cluster, table, plane.balancer.rules)
-    failed: set[HostId] = set()
+class ServicesFeature(Feature):
+    """Balances connections to a service over its ready backends."""
 
-    def index_service(change: Change) -> None:
-        service = change.body if isinstance(change.body, Service) else None
-        known = service or change.former
-        if isinstance(known, Service):
-            manage.index_address(cluster, change)
-            table.service_changed(known.network, change.key.id, service)
+    routes = (*ROUTES, *backend_routes.ROUTES)
 
-    def index_endpoint(change: Change) -> None:
-        if not (table or cluster.served.services or plane.balancer.gone):
-            return  # most hosts have no services, and this runs for every endpoint of the cluster
-        id_, before = change.key.id, cast("Endpoint | None", change.former)
-        table.endpoint_changed(id_, before, cluster.endpoints.get(id_))
-        plane.balancer.endpoint_changed(id_, before)
+    def __init__(
+        self,
+        cluster: Cluster,
+        grant_requests: GrantRequests,
+        cluster_lock: ClusterLock,
+        resolver: Resolver,
+        propagation: Propagation,
+        prober: Prober,
+    ) -> None:
+        self.cluster = cluster
+        self.cluster_lock = cluster_lock
+        self.propagation = propagation
+        self.service_table = table = ServiceTable(cluster.networks, cluster.endpoints)
+        self.data_plane = DataPlane(cluster, table)
+        self.checker = Checker(cluster, partial(health.checks_of, table))
+        self.monitor = Monitor(cluster, table)
+        self.projects = Projects(cluster, table)
+        self.declarations = Declarations(table)
+        self.declared = Declared(cluster, table, self.declarations)
+        self.liveness = Liveness(cluster, table)
+        self.link_watch = LinkWatch(cluster)
 
-    def index_network(change: Change) -> None:
-        table.network_changed(change.key.id)
+        def paths_changed() -> None:
+            table.set_broken(prober.broken())
+            resolver.directory.set_broken(prober.broken())
 
-    def release_address(change: Change) -> None:
-        if (ended := records.ended(change.before, change.item)) is not None:
-            cluster.background(manage.release_address, cluster, ended)
+        prober.listeners.append(paths_changed)
+        resolver.use_services(DnsNames(table))
+        table.listeners.append(lambda _: resolver.forget())
 
-    def index_member(change: Change) -> None:
-        host, item = change.key.id, change.item
-        down = item is not None and item.version.counter != Rank.ALIVE and host != cluster.me
-        if down != (host in failed):
-            failed.symmetric_difference_update({host})
-            table.set_failed(failed)
-
-    def index_host(_: Change) -> None:
-        plane.follow_hosts()
-
-    return Hooks(
-        parts=[table, plane],
-        index={
-            Kind.SERVICE: index_service,
-            Kind.LOCAL_SERVICE: index_service,
-            Kind.ENDPOINT: index_endpoint,
-            Kind.LOCAL_ENDPOINT: index_endpoint,
-            Kind.MEMBER: index_member,
-            Kind.HOST: index_host,
-            Kind.FORGOTTEN: index_host,
-            Kind.NETWORK: index_network,
-            Kind.LOCAL_NETWORK: index_network,
-        },
-        on_record={Kind.SERVICE: release_address},
-        tasks=[plane.follow, plane.do_chores, exchange.run],
-        on_leave=[plane.withdraw],
-        jobs=[
-            Job(plane.recheck, every_s=RECHECK_S),
-            Job(functools.partial(manage.tidy_local, cluster), every_s=RECHECK_S),
-        ],
-        rulesets=plane.balancer.rulesets,
-        queries=[
-            hostports.QUERY.answered_by(functools.partial(hostports.taken_here, cluster)),
-            pins.QUERY.answered_by(exchange.receive),
-        ],
+    metrics: ClassVar[Sequence[Metric["ServicesFeature"]]] = (
+        Metric("services", "Services that this host knows.", lambda services: len(services.service_table)),
+        Metric(
+            "service_backends",
+            "Backends of each service by state. States other than `ready` are omitted while they have none.",
+            lambda services: services.monitor.backends(),
+            ("network", "service", "state"),
+        ),
     )
 
+    def hooks(self) -> Iterator[Hooks]:
+        """Keep the kernel's balancing rules current, and follow the backends' readiness."""
+        yield self._balancing_hooks()
+        yield self._backend_hooks()
+        yield Hooks(
+            parts=[self.liveness, self.link_watch],
+            on_event={PortsChanged: self.link_watch.changed},
+            tasks=[self.liveness.run, self.link_watch.run],
+            rulesets=[self.liveness.ruleset],
+        )
 
-FEATURE = Feature(_hooks, ROUTES)
+    def _balancing_hooks(self) -> Hooks:
+        """Keep the lookup table and the kernel in step with the records."""
+        cluster, table, plane = self.cluster, self.service_table, self.data_plane
+        exchange = pins.PinExchange(cluster, table, plane.balancer.rules)
+        failed: set[HostId] = set()
+
+        def index_service(change: Change) -> None:
+            service = change.body if isinstance(change.body, Service) else None
+            known = service or change.former
+            if isinstance(known, Service):
+                manage.index_address(cluster, change)
+                table.service_changed(known.network, change.key.id, service)
+
+        def index_endpoint(change: Change) -> None:
+            if not (table or cluster.served.services or plane.balancer.gone):
+                return  # most hosts have no services, and this runs for every endpoint of the cluster
+            id_, before = change.key.id, cast("Endpoint | None", change.former)
+            table.endpoint_changed(id_, before, cluster.endpoints.get(id_))
+            plane.balancer.endpoint_changed(id_, before)
+
+        def index_network(change: Change) -> None:
+            table.network_changed(change.key.id)
+
+        def release_address(change: Change) -> None:
+            if (ended := records.ended(change.before, change.item)) is not None:
+                cluster.background(manage.release_address, cluster, ended)
+
+        def index_member(change: Change) -> None:
+            host, item = change.key.id, change.item
+            down = item is not None and item.version.counter != Rank.ALIVE and host != cluster.me
+            if down != (host in failed):
+                failed.symmetric_difference_update({host})
+                table.set_failed(failed)
+
+        def index_host(_: Change) -> None:
+            plane.follow_hosts()
+
+        return Hooks(
+            parts=[table, plane],
+            index={
+                Kind.SERVICE: index_service,
+                Kind.LOCAL_SERVICE: index_service,
+                Kind.ENDPOINT: index_endpoint,
+                Kind.LOCAL_ENDPOINT: index_endpoint,
+                Kind.MEMBER: index_member,
+                Kind.HOST: index_host,
+                Kind.FORGOTTEN: index_host,
+                Kind.NETWORK: index_network,
+                Kind.LOCAL_NETWORK: index_network,
+            },
+            on_record={Kind.SERVICE: release_address},
+            tasks=[plane.follow, plane.do_chores, exchange.run],
+            on_leave=[plane.withdraw],
+            jobs=[
+                Job(plane.recheck, every_s=RECHECK_S),
+                Job(partial(manage.tidy_local, cluster), every_s=RECHECK_S),
+            ],
+            rulesets=plane.balancer.rulesets,
+            queries=[
+                hostports.QUERY.answered_by(partial(hostports.taken_here, cluster)),
+                pins.QUERY.answered_by(exchange.receive),
+            ],
+        )
+
+    def _backend_hooks(self) -> Hooks:
+        """Check and drain backends, and create the services that their labels declare."""
+        cluster, table, checker, monitor = self.cluster, self.service_table, self.checker, self.monitor
+        declarations, declared, projects = self.declarations, self.declared, self.projects
+        ports = PortWatch(cluster, table)
+
+        def index_endpoint(change: Change) -> None:
+            declarations.index(change)
+            projects.index(change)
+            ports.endpoint_changed(change)
+
+        def endpoint_changed(change: Change) -> None:
+            declared.endpoint_changed(change)
+            checker.review(change.key.id)
+            monitor.endpoint_changed(change)
+
+        def service_changed(change: Change) -> None:
+            monitor.service_changed(change)
+            for service in (change.body, change.former):
+                if isinstance(service, Service) and service.check:
+                    checker.review_network(service.network)
+
+        def network_changed(change: Change) -> None:
+            checker.review_network(change.key.id)
+
+        return Hooks(
+            parts=[checker, monitor, declarations, declared, projects],
+            index={Kind.ENDPOINT: index_endpoint, Kind.LOCAL_ENDPOINT: index_endpoint},
+            on_record={
+                Kind.ENDPOINT: endpoint_changed,
+                Kind.LOCAL_ENDPOINT: endpoint_changed,
+                Kind.SERVICE: service_changed,
+                Kind.LOCAL_SERVICE: service_changed,
+                Kind.NETWORK: network_changed,
+            },
+            tasks=[checker.run, monitor.run],
+            jobs=[Job(declared.apply, every_s=DECLARED_AGAIN_S), Job(projects.review), Job(ports.check)],
+            rulesets=ports.tables.rulesets,
+            queries=[
+                drain.DRAIN.answered_by(partial(drain.answer_drain, cluster)),
+                drain.CONNECTIONS.answered_by(partial(drain.answer_connections, cluster)),
+                health.QUERY.answered_by(partial(health.answer, cluster)),
+            ],
+        )

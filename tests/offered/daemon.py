@@ -15,11 +15,13 @@ from msgspec import inspect
 from meshctl.setup import install
 from meshd import config
 from meshd.api import metrics, routes
+from meshd.api.feature import ApiFeature
 from meshd.cni import config as cniconfig
 from meshd.cni import result as cniresult
 from meshd.docker import driver as cnmdriver
 from meshd.docker import plugin
 from meshd.endpoints.request import Netns
+from meshd.features import FEATURES
 from meshd.http import errors
 from meshd.state.networks import docker, request
 from tests.offered import lists
@@ -107,9 +109,9 @@ def settings() -> Iterator[str]:
 def metrics_page() -> Iterator[str]:
     """Tell of the metrics' names, types and labels. The figures of no daemon are behind them."""
     metrics.load()
-    cluster = MagicMock()
-    cluster.node.counters = Counter({f"{metrics.REFUSED}reason": 1})
-    page = metrics.render(cluster).decode()
+    features = [MagicMock(metrics=each.metrics) for each in (ApiFeature, *FEATURES)]
+    features[0].cluster.node.counters = Counter({f"{metrics.REFUSED}reason": 1})
+    page = metrics.MetricsPage(features).render().decode()
     for name, kind in re.findall(r"^# TYPE (\S+) (\S+)$", page, re.MULTILINE):
         yield f"{name} {kind}"
     for name, labels in re.findall(r"^(\w+)\{(.*)\} ", page, re.MULTILINE):

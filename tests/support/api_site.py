@@ -28,7 +28,7 @@ class Site:
         self.world = World(hosts)
         self.cluster = self.world.hosts[0]
         self.log = Log()
-        self.api = Api(self.cluster, Access(OWN, GROUP), log=self.log)
+        self.api = Api(self.cluster.api.served, Access(OWN, GROUP), log=self.log)
 
     async def ask(self, method, path, body=None, peer=ROOT):
         """Ask as the HTTP server does, errors turned into answers; returns (status, document)."""

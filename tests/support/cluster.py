@@ -4,9 +4,9 @@ from pathlib import Path
 from random import Random
 from types import SimpleNamespace
 
-from meshd.api import report
+from meshd import startup
 from meshd.config import Settings
-from meshd.features import FEATURES
+from meshd.hosts.seeds import Seeds
 from meshd.model import Address
 from meshd.node import Node, Trust
 from meshd.runtime.cluster import Cluster, Drivers
@@ -36,9 +36,15 @@ def build_cluster(
         streams = SimpleNamespace(failures={})
         return Drivers(Unplugged(node, cluster.on_event, now), streams, reconciler(cluster), None)
 
-    return cls(
+    cluster = cls(
         me=me, settings=Settings(), source=Path("/nonexistent/meshd.toml"), store=store, disk=disk,
         entropy=entropy, boot_id=boot_id, mark=mark, secret=secret, operator=b"", kernel=kernel,
         bound=Address.unpack(facts.address, facts.port), connect=connect,
-        features=[*(each.hooks for each in FEATURES), report.hooks],
     )  # fmt: skip
+    return with_features(startup.assemble(cluster, Seeds([])))
+
+
+def with_features(daemon):
+    """Return the daemon's cluster, with the attributes ``features`` and ``api`` for the tests' use."""
+    daemon.cluster.features, daemon.cluster.api = daemon.features, daemon.api
+    return daemon.cluster

@@ -16,6 +16,7 @@ from meshd.kernel.host.underlay import Underlay
 from meshd.model import Address, Item, Kind, MemberFacts, Version
 from meshd.runtime.watchdog import Watchdog
 from meshd.wire import keys
+from tests.support.cluster import with_features
 from tests.support.machine import Machine
 
 RING = keys.Keyring((keys.RingKey(1, b"k" * 32),))
@@ -85,10 +86,12 @@ class Server(Machine):
             self.place = await startup.find_place(self.settings, host, self, stack)
             self.host = await startup.replace_cloned_identity(self.settings, host, self.place, stack)
             self.watchdog = Watchdog(30)
-            cluster = startup.connect(
-                self.settings, self.source, self.host, self.place, self, self.events, self.watchdog
+            cluster = with_features(
+                startup.connect(
+                    self.settings, self.source, self.host, self.place, self, self.events, self.watchdog
+                )
             )
-            startup.report_state(cluster, self.host)
+            startup.report_state(cluster, cluster.features.endpoints.adoption, self.host)
             for event in cluster.node.take_events():
                 cluster.on_event(event)
             yield cluster

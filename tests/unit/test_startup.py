@@ -302,7 +302,7 @@ async def test_all_that_happened_to_the_state_at_once_is_told(server, mock_clock
             "it is missing",
         )
         with capture_logs() as logged:
-            startup.report_state(cluster, server.host)
+            startup.report_state(cluster, cluster.features.endpoints.adoption, server.host)
         assert [line["note"] for line in logged if line["event"] == "state"] == journal.notes
         assert [*cluster.alarms, *(alarm.kind.code for alarm in cluster.node.take_events())] == [
             "state-restored",

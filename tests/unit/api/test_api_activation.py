@@ -89,7 +89,7 @@ async def test_a_client_that_comes_while_the_daemon_restarts_is_answered_by_the_
     async def daemon(during):
         give(unit)
         with passed(variables("api", 1), FIRST_FD) as found:
-            api = await open_api(host, tmp_path, found.take("api"))
+            api = await open_api(host.api.served, tmp_path, found.take("api"))
             async with trio.open_nursery() as nursery:
                 await nursery.start(api.serve)
                 await during()

@@ -11,7 +11,7 @@ __all__ = ["boottime", "no_managers", "site"]
 
 
 async def test_a_bridge_and_its_port_are_made_confirmed_and_taken_away(site, autojump_clock):
-    api = Api(site.cluster, Access(0, None))
+    api = Api(site.cluster.api.served, Access(0, None))
 
     async def ask(method, path, body=None, **query):
         raw = b"" if body is None else json.dumps(body).encode()

@@ -25,12 +25,12 @@ async def ask(port, line):
 
 
 async def test_metrics_and_readiness_are_served_and_nothing_that_changes_or_names_secrets(monkeypatch):
-    monkeypatch.setattr(metrics, "render", lambda cluster: b"meshd_ready 1.0\n")
+    monkeypatch.setattr(metrics.MetricsPage, "render", lambda _: b"meshd_ready 1.0\n")
     with socket.socket() as free:
         free.bind(("127.0.0.1", 0))
         port = free.getsockname()[1]
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(metricsport.serve, cluster := cluster_at(port))
+        nursery.start_soon(metricsport.serve, cluster := cluster_at(port), metrics.MetricsPage([]))
         await trio.testing.wait_all_tasks_blocked()
         page = await ask(port, "GET /metrics")
         assert page.startswith("HTTP/1.1 200")
@@ -51,7 +51,7 @@ async def test_a_port_that_another_has_is_an_alarm_and_no_end():
         taken.listen()
         port = taken.getsockname()[1]
         cluster = cluster_at(port)
-        await metricsport.serve(cluster)
+        await metricsport.serve(cluster, metrics.MetricsPage([]))
     (alarm,), _ = cluster.alarms.report.call_args
     assert alarm.kind.code == "metrics"
     assert alarm.text.startswith(f"metrics are not served at 127.0.0.1 port {port}: Address already in use")

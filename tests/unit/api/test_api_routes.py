@@ -343,7 +343,7 @@ async def test_endpoints_are_filtered_and_stale_while_their_host_is_failed():
     await site.ask("POST", "/v1/networks", {"name": "red"})
     await site.ask("POST", "/v1/endpoints", WEB)
     await site.ask("POST", "/v1/endpoints", WEB | {"network": "red", "name": "db", "ifname": "eth1"})
-    api_two = Api(two, Access(OWN, GROUP), log=Log())
+    api_two = Api(two.api.served, Access(OWN, GROUP), log=Log())
     body = json.dumps(WEB | {"name": "far"}).encode()
     await api_two.handle(Request(ROOT, "POST", "/v1/endpoints", {}, body))
 

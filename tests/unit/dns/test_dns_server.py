@@ -40,7 +40,7 @@ class Rig:
         self.host.kernel.names = SimpleNamespace(open=lambda **_: None, other_ports=lambda _: {})
         for last in (1, 3):
             self.plug(last, f"client{last}")
-        self.resolver = Resolver(self.host)
+        self.resolver = Resolver(self.host, self.host.features.dns.static_names)
         self.udp, self.tcp = (
             bind(Address(CLIENT, 0), kind) for kind in (socket.SOCK_DGRAM, socket.SOCK_STREAM)
         )

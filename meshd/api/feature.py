@@ -1,0 +1,95 @@
+"""The routes, metrics and queries that span all features."""
+
+from collections.abc import Iterator
+
+from meshd.api import report
+from meshd.api.metrics import (
+    KINDS,
+    MetricsPage,
+    disagreement,
+    endpoints_here,
+    failed_since,
+    members_by_state,
+    refusals,
+)
+from meshd.api.routes import OWN_ROUTES
+from meshd.feature import Feature, Metric
+from meshd.features import Features
+from meshd.hosts.expiry import Expiry
+from meshd.hosts.health import health, problems
+from meshd.networks import networks
+from meshd.runtime.cluster import Cluster
+from meshd.runtime.eventlog import EventLog
+from meshd.runtime.hooks import Hooks
+
+METRICS: tuple[Metric["ApiFeature"], ...] = (
+    Metric("ready", "1 once the daemon has adopted the kernel's state and started gossip.",
+           lambda api: api.cluster.ready),
+    Metric("networks", "Number of networks, as listed by `meshctl network ls`.",
+           lambda api: networks.count(api.cluster)),
+    Metric("endpoints", "Number of endpoints on all hosts.", lambda api: len(api.cluster.endpoints)),
+    Metric("local_endpoints", "Number of endpoints on this host.", lambda api: len(api.cluster.attachments)),
+    Metric("health_findings", "Number of health warnings in `meshctl status`.",
+           lambda api: len(health(api.cluster))),
+    Metric("kernel_missing", "Number of kernel objects that should exist but do not.",
+           lambda api: api.cluster.reconciler.counts()["missing"]),
+    Metric("kernel_stale", "Number of kernel objects that exist but should not.",
+           lambda api: api.cluster.reconciler.counts()["stale"]),
+    Metric("kernel_drift", "1 if the kernel differs from the desired state.",
+           lambda api: any(api.cluster.reconciler.counts().values())),
+    Metric("kernel_fights", "Number of kernel objects that another program keeps changing.",
+           lambda api: api.event_log.fights),
+    Metric("loop_lag_seconds", "Delay of the event loop's latest wake-up.",
+           lambda api: api.cluster.lag.last_s),
+    Metric("loop_lag_worst_seconds", "Largest event loop delay in the last minute.",
+           lambda api: api.cluster.lag.worst_s(api.cluster.now())),
+    Metric("journal_bytes", "Size of the journal on disk.", lambda api: api.cluster.disk.bytes),
+    Metric("disagreement_seconds",
+           "Time since this host's records last matched a peer's. 0 if no peer is alive.",
+           lambda api: disagreement(api.cluster)),
+    Metric("ring_keys", "Number of ring keys that this host accepts. Above 1 during a key rotation.",
+           lambda api: len(api.cluster.node.sealer.keyring.keys)),
+    Metric("datagrams_sent", "Gossip datagrams sent.", lambda api: api.cluster.gossip.sent, counter=True),
+    Metric("datagrams_received", "Gossip datagrams received.",
+           lambda api: api.cluster.gossip.received, counter=True),
+    Metric("datagrams_send_errors", "Gossip datagrams that could not be sent.",
+           lambda api: api.cluster.gossip.send_errors, counter=True),
+    Metric("syncs", "Full state syncs over TCP that this host requested.",
+           lambda api: api.cluster.node.counters.get("syncs", 0), counter=True),
+    Metric("digest_repairs", "State repairs over UDP that this host started.",
+           lambda api: api.cluster.node.counters.get("repairs", 0), counter=True),
+    Metric("members", "Number of hosts in each state.", lambda api: members_by_state(api.cluster),
+           ("state",)),
+    Metric("repairs", "Kernel objects that meshd repaired after another program changed them.",
+           lambda api: {**dict.fromkeys(KINDS, 0), **api.event_log.repairs},
+           ("kind",), counter=True),
+    Metric("refused", "Gossip messages rejected.", lambda api: refusals(api.cluster),
+           ("reason",), counter=True),
+    Metric("member_failed_since_seconds",
+           "Unix time at which this host first saw each failed host as failed.",
+           lambda api: failed_since(api.cluster, api.expiry), ("host",)),
+    Metric("alarm", "1 for each active alarm. `meshctl doctor` explains them.",
+           lambda api: {alarm.kind.code: 1 for alarm in problems(api.cluster)}, ("kind",)),
+    Metric("network_endpoints", "Number of this host's endpoints on each network.",
+           lambda api: endpoints_here(api.cluster), ("network",)),
+)  # fmt: skip
+
+
+class ApiFeature(Feature):
+    """Serves the routes and metrics of all features, and adds the status and reports of the whole daemon."""
+
+    routes = OWN_ROUTES
+    metrics = METRICS
+
+    def __init__(self, cluster: Cluster, features: Features) -> None:
+        self.cluster: Cluster = cluster
+        self.event_log: EventLog = features.events.event_log
+        self.expiry: Expiry = features.hosts.expiry
+        self.served: tuple[Feature, ...] = (self, *features)
+        self.metrics_page = MetricsPage(self.served)
+
+    def hooks(self) -> Iterator[Hooks]:
+        """Answer other hosts' requests for this host's diagnostic files."""
+        yield Hooks(
+            queries=[report.QUERY.answered_by(lambda _: report.texts(self.cluster, self.metrics_page))]
+        )
