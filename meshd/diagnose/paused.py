@@ -10,42 +10,21 @@ from contextlib import suppress
 
 import msgspec
 
-from meshd import shell
-from meshd.config import DockerSettings, docker_host_options
 from meshd.diagnose import published, services, trace
 from meshd.diagnose.causes import Place
 from meshd.diagnose.facts import End, Step, Survey, Verdict
 from meshd.diagnose.trace import Ends, TraceRequest
+from meshd.docker.advice import HEALTH_LOG_QUERY, UNPAUSE_QUERY, unpause
 from meshd.errors import MeshdError
 from meshd.hosts import queries
-from meshd.model import EndpointId
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.hooks import WARN, Finding
-from meshd.runtime.query import Query
 from meshd.services.table import ServiceTable
 from meshd.state.readiness import Health
 
-# These ask an endpoint's host for the commands that unpause its container and that show its health log.
-QUERY = Query("docker-unpause", EndpointId, str, timeout_s=1.0)
-HEALTH_QUERY = Query("docker-health-log", EndpointId, str, timeout_s=1.0)
 # The failed steps that a pause explains. Any other failed step is a second fault, with evidence of its own.
 SYMPTOMS = ("container", "answer", "reply", "backends", "application", "published")
 CONTAINER_ID = re.compile(r"(?P<podman>libpod-)?(?P<id>[0-9a-f]{12})[0-9a-f]{52}")  # in a cgroup's path
-
-
-def _docker(settings: DockerSettings, *arguments: str) -> str:
-    """Return a command for the Docker engine that ``settings`` names."""
-    return shell.command("docker", *docker_host_options(settings.socket), *arguments)
-
-
-def unpause(settings: DockerSettings, container: str) -> str:
-    """Return the command that unpauses a container."""
-    return _docker(settings, "unpause", container)
-
-
-def health_log(settings: DockerSettings, container: str) -> str:
-    """Return the command that shows the results of a container's last health checks."""
-    return _docker(settings, "inspect", "--format", "{{json .State.Health}}", container)
 
 
 async def review(cluster: Cluster, request: TraceRequest, verdict: Verdict) -> Verdict:
@@ -96,7 +75,7 @@ async def _with_health_log(cluster: Cluster, ends: Ends, verdict: Verdict) -> Ve
         return verdict
     backend, command = min(failing, key=lambda each: each.endpoint.name), ""
     with suppress(MeshdError):
-        command = await queries.ask(cluster, backend.endpoint.host, HEALTH_QUERY, backend.id)
+        command = await queries.ask(cluster, backend.endpoint.host, HEALTH_LOG_QUERY, backend.id)
     name, host = backend.endpoint.name, cluster.host_name(backend.endpoint.host)
     remedy = f"on {host}, repair {name} or its HEALTHCHECK; Docker's health log shows why the check fails"
     remedy += f": {command}" if command else ""
@@ -128,7 +107,7 @@ async def _reported(cluster: Cluster, end: End) -> Step | None:
         return None
     command = ""
     with suppress(MeshdError):
-        command = await queries.ask(cluster, endpoint.host, QUERY, bytes.fromhex(end.id))
+        command = await queries.ask(cluster, endpoint.host, UNPAUSE_QUERY, bytes.fromhex(end.id))
     if not command:  # the record may be out of date, because its host's daemon no longer follows Docker
         return None
     return Place(end.host_name).fault_line(

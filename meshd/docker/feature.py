@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Iterator
 
-from meshd.diagnose import paused
+from meshd.docker import advice
 from meshd.docker.containernames import ContainerNames
 from meshd.docker.describe import may_be_dockers
 from meshd.docker.networksync import NetworkSync
@@ -35,11 +35,11 @@ class DockerFeature(Feature):
 
         async def unpause(endpoint: EndpointId) -> str:
             container = names.describer.paused.get(endpoint)
-            return paused.unpause(cluster.settings.docker, container) if container else ""
+            return advice.unpause(cluster.settings.docker, container) if container else ""
 
         async def health_log(endpoint: EndpointId) -> str:
             container = names.describer.unhealthy.get(endpoint)
-            return paused.health_log(cluster.settings.docker, container) if container else ""
+            return advice.health_log(cluster.settings.docker, container) if container else ""
 
         on_record: dict[int, Callable[[Change], None]] = {
             Kind.ATTACHMENT: attachment_changed,
@@ -53,5 +53,8 @@ class DockerFeature(Feature):
             on_record=on_record,
             tasks=[names.run],
             jobs=jobs,
-            queries=[paused.QUERY.answered_by(unpause), paused.HEALTH_QUERY.answered_by(health_log)],
+            queries=[
+                advice.UNPAUSE_QUERY.answered_by(unpause),
+                advice.HEALTH_LOG_QUERY.answered_by(health_log),
+            ],
         )
