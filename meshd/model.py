@@ -317,6 +317,7 @@ class Endpoint(Extensible, frozen=True, array_like=True, gc=False):
     check_details: Annotated[tuple[Short, ...], msgspec.Meta(max_length=1024)] = ()
     # "down" or "gone" if the endpoint's interface has lost its carrier or was deleted (state/readiness.py).
     link: Annotated[str, msgspec.Meta(max_length=16)] = ""
+    pod_uid: Short = ""  # tells a Kubernetes pod from its predecessors of the same name
 
 
 class Released(Extensible, frozen=True, array_like=True, gc=False):
@@ -557,6 +558,8 @@ class Attachment(Extensible, frozen=True, array_like=True, gc=False):
     allow: Annotated[tuple[Short, ...], msgspec.Meta(max_length=16)] = ()
     cluster_search: bool = False  # the cluster's domain is first in the container's DNS search list
     container: ContainerRef | None = None  # None if the endpoint's address is not to be remembered
+    # The keys of the endpoint's labels that were copied from its Kubernetes pod.
+    pod_labels: Annotated[tuple[Short, ...], msgspec.Meta(max_length=64)] = ()
 
 
 class BridgePort(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -204,6 +204,7 @@ def _described(cluster: Cluster, network: Item, wanted: CheckedRequest, reserved
         apart=reserved.allotted.apart,
         labels=wanted.labels,
         labels_pending=wanted.labels_pending,
+        pod_uid=wanted.pod_uid,
     )
     attachment = Attachment(
         boot_id=cluster.boot_id,
@@ -218,6 +219,7 @@ def _described(cluster: Cluster, network: Item, wanted: CheckedRequest, reserved
         allow=wanted.allow,
         cluster_search=request.cluster_search,
         container=wanted.requester.container,
+        pod_labels=wanted.pod_labels,
     )
     facts, warnings = networks.facts(network), reserved.warnings
     if where is not None:

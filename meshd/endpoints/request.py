@@ -94,6 +94,8 @@ class CheckedRequest(NamedTuple):
     labels: Labels = ()
     labels_pending: bool = False  # true until Docker has reported the container's own labels
     requester: Requester = Requester()
+    pod_uid: str = ""  # set for a Kubernetes pod
+    pod_labels: tuple[str, ...] = ()  # the keys of the ``labels`` that were copied from that pod
 
 
 class Attached(NamedTuple):

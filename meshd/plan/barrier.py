@@ -8,6 +8,8 @@ Egress isolation needs more, because tc sees an incoming packet before nftables 
 wherever it can leave the bridge: at every port, and at the bridge device itself. Those filters recognise the
 endpoint by its MAC, and a filter on the endpoint's own port stops it from using another MAC.
 
+Kubernetes NetworkPolicy has its own bits and filters, so that neither policy's rules vouch for the other's.
+
 The filters are classic BPF programs, which need only CAP_NET_ADMIN. Layout: linux/filter.h. No I/O.
 """
 
@@ -24,6 +26,9 @@ JUDGED_IN, JUDGED_OUT = 0x10000000, 0x20000000
 A veth clears the mark, so a container can neither set nor see them.
 """
 
+POD_IN, POD_OUT = 0x02000000, 0x04000000
+"""The same for the rules of Kubernetes NetworkPolicy."""
+
 ACCEPTED_OUT = "0:37"
 """The packet priority that also stands for JUDGED_OUT, until the packet is about to leave the bridge.
 
@@ -37,8 +42,12 @@ SETS = {
 """The nftables sets that list the endpoints behind the barrier. No rule reads them: they exist so that an
 endpoint keeps its filters exactly as long as its rules, even if its records are lost."""
 
+POD_SETS = {f"pods_{name}": spec for name, spec in SETS.items()}
+ALL_SETS = SETS | POD_SETS
+
 Hook = Literal["ingress", "egress"]
 RECEIVER, SENDERS, OWN_MAC = 1, 2, 3  # the tc handles of the three kinds of filters
+_FOR_PODS = 3  # added to the handles of NetworkPolicy's filters
 
 
 class Slot(NamedTuple):
@@ -55,39 +64,46 @@ class Barred(NamedTuple):
     port: str
     bridge: str = ""
     mac: bytes = b""
+    pod: bool = False  # a NetworkPolicy isolates the endpoint, and not meshd's own policy
 
 
 def barred_by(element: Element) -> Barred:
-    """Decode an element of one of SETS."""
-    port, *rest = key_fields(element, SETS)
-    return Barred(_name(port), _name(rest[0]), rest[1]) if rest else Barred(_name(port))
+    """Decode an element of one of ALL_SETS."""
+    port, *rest = key_fields(element, ALL_SETS)
+    bridge, mac = (_name(rest[0]), rest[1]) if rest else ("", b"")
+    return Barred(_name(port), bridge, mac, element.set in POD_SETS)
 
 
 def barred_in(filters: Mapping[Slot, bytes], links: Mapping[str, Link]) -> set[Barred]:
     """Return the endpoints that the filters of an earlier run of the daemon protect."""
-    found = {Barred(slot.device) for slot in filters if slot.handle == RECEIVER}
+    found = set()
     for slot, program in filters.items():
-        if slot.handle == OWN_MAC and (mac := _mac_in(program)) and (bridge := links[slot.device].master):
-            found.add(Barred(slot.device, bridge, mac))
+        pod = slot.handle > _FOR_PODS
+        kind = slot.handle - pod * _FOR_PODS
+        if kind == RECEIVER:
+            found.add(Barred(slot.device, pod=pod))
+        elif kind == OWN_MAC and (mac := _mac_in(program)) and (bridge := links[slot.device].master):
+            found.add(Barred(slot.device, bridge, mac, pod))
     return found
 
 
 def wanted(barred: Iterable[Barred], links: Mapping[str, Link]) -> dict[Slot, bytes]:
     """Return the filters for those of meshd's devices that exist."""
     filters: dict[Slot, bytes] = {}
-    macs: dict[str, set[bytes]] = {}
+    macs: dict[tuple[str, bool], set[bytes]] = {}
     for each in barred:
         if each.mac:
-            macs.setdefault(each.bridge, set()).add(each.mac)
-            filters[Slot(each.port, "ingress", OWN_MAC)] = _own_mac(each.mac)
+            macs.setdefault((each.bridge, each.pod), set()).add(each.mac)
+            filters[Slot(each.port, "ingress", OWN_MAC + each.pod * _FOR_PODS)] = _own_mac(each.mac)
         else:
-            filters[Slot(each.port, "egress", RECEIVER)] = _RECEIVER
-    programs = {bridge: _senders(some) for bridge, some in macs.items()}
+            filters[Slot(each.port, "egress", RECEIVER + each.pod * _FOR_PODS)] = _RECEIVERS[each.pod]
+    programs = {key: _senders(some, POD_OUT if key[1] else JUDGED_OUT) for key, some in macs.items()}
     for name, link in links.items() if programs else ():
-        if name in programs:
-            filters[Slot(name, "ingress", SENDERS)] = programs[name]
-        elif link.master in programs:
-            filters[Slot(name, "egress", SENDERS)] = programs[link.master]
+        for pod in (False, True):
+            if program := programs.get((name, pod)):
+                filters[Slot(name, "ingress", SENDERS + pod * _FOR_PODS)] = program
+            elif link.master and (program := programs.get((link.master, pod))):
+                filters[Slot(name, "egress", SENDERS + pod * _FOR_PODS)] = program
     return {slot: program for slot, program in filters.items() if slot.device in links}
 
 
@@ -134,7 +150,7 @@ _ONLY_DISCOVERY = [
     _DROP,
     PASS,
 ]
-_RECEIVER = b"".join(_unless_judged(JUDGED_IN) + _ONLY_DISCOVERY)
+_RECEIVERS = [b"".join(_unless_judged(bit) + _ONLY_DISCOVERY) for bit in (JUDGED_IN, POD_IN)]
 
 
 def _halves(mac: bytes) -> tuple[int, int]:
@@ -159,13 +175,13 @@ def _mac_in(program: bytes) -> bytes:
     return mac if _own_mac(mac) == program else b""
 
 
-def _senders(macs: Iterable[bytes]) -> bytes:
-    """Return the program that drops the unjudged frames from ``macs``."""
+def _senders(macs: Iterable[bytes], bit: int) -> bytes:
+    """Return the program that drops the frames from ``macs`` whose mark lacks ``bit``."""
     highs: dict[int, list[int]] = {}
     for low, high in sorted(map(_halves, macs)):
         highs.setdefault(low, []).append(high)
     load = [_op(_LOAD16, _SOURCE), _op(_TO_X), _op(_LOAD32, _SOURCE + 2)]
-    return b"".join(_unless_judged(JUDGED_OUT) + load + _search([*highs.items()], 0) + _ONLY_DISCOVERY)
+    return b"".join(_unless_judged(bit) + load + _search([*highs.items()], 0) + _ONLY_DISCOVERY)
 
 
 def _search(macs: Sequence[tuple[int, list[int]]], after: int) -> list[bytes]:

@@ -46,7 +46,7 @@ class Rulesets:
 
     def marks_packets(self) -> bool:
         """Return whether the rules on which the policy barrier depends were written without an error."""
-        return all(each.error is None for each in self._tables if barrier.SETS.keys() <= each.sets.keys())
+        return all(each.error is None for each in self._tables if barrier.ALL_SETS.keys() & each.sets.keys())
 
     def inherit(self) -> bool:
         """Return whether nftables sets hold elements from before the daemon's restart that await review.

@@ -31,9 +31,14 @@ def namespace_of(name: str) -> str:
     return _split(name)[1]
 
 
+def is_pod(endpoint: Endpoint) -> bool:
+    """Return whether an endpoint is one of a pod's interfaces."""
+    return bool(namespace_of(endpoint.name))
+
+
 def is_primary(endpoint: Endpoint) -> bool:
     """Return whether an endpoint is a pod's primary interface, whose address Kubernetes reports."""
-    return endpoint.ifname == PRIMARY_IFNAME and bool(namespace_of(endpoint.name))
+    return endpoint.ifname == PRIMARY_IFNAME and is_pod(endpoint)
 
 
 def candidates(name: str, namespace: str) -> tuple[str, ...]:

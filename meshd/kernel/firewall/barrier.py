@@ -41,7 +41,7 @@ class Barrier:
         """Note changes of the policy's sets, and remove the filters of endpoints whose isolation ends."""
         lifted = False
         for element, data in changes.items():
-            if element.set in barrier.SETS:
+            if element.set in barrier.ALL_SETS:
                 barred = barrier.barred_by(element)
                 if data is None:
                     lifted |= barred in self._barred or barred in self.inherited

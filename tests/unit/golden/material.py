@@ -180,6 +180,9 @@ ITEMS: dict[str, Item] = {
     "endpoint-check-details": Item(
         Kind.ENDPOINT, b"\x6c" * 16, Version(1, 1, A), Endpoint(NET, A, "busy", 9, (V4,), MAC, "eth", check_details=("web slow failing",), link="down"), origin=A, seq=24
     ),
+    "endpoint-pod": Item(
+        Kind.ENDPOINT, b"\x7d" * 16, Version(1, 1, A), Endpoint(NET, A, "db-0.shop.pod", 9, (V4,), MAC, "eth0", pod_uid="6f1c2a9e"), origin=A, seq=25
+    ),
     "endpoint-declares": Item(
         Kind.ENDPOINT, b"\x3c" * 16, Version(1, 1, A), Endpoint(NET, A, "cart", 9, (V4,), MAC, "eth", declares="cart 80:80/tcp"), origin=A, seq=23
     ),
@@ -258,6 +261,7 @@ LOCAL_ITEMS: dict[str, Item] = {
     "attachment-container": Item(
         Kind.ATTACHMENT, A, Version(1, 0, A), Attachment("boot", 7, "", "eth0", "mh1", "mp1", container=CONTAINER)
     ),
+    "attachment-pod": Item(Kind.ATTACHMENT, b"\x7d" * 16, Version(1, 0, A), Attachment("boot", 7, "", "eth0", "mh2", "mp2", pod_labels=("app",))),
     "takeover": Item(Kind.TAKEOVER, b"\xf1" * 16, Version(0, 0, A), Takeover(B)),
     "local-network": Item(Kind.LOCAL_NETWORK, NET, Version(0, 1, A), NETWORK),
     "local-network-removed": Item(Kind.LOCAL_NETWORK, B, Version(0, 2, A), Removed("red"), dead=True),
