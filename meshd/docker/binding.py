@@ -21,7 +21,7 @@ from meshd.endpoints import reserved
 from meshd.endpoints.detach import detach
 from meshd.errors import BadRequest, Conflict, MeshdError, NotFound
 from meshd.model import DockerNetwork, EndpointId, Item, Key, Kind, Subnet, Version
-from meshd.networks import networks
+from meshd.networks import networks, twins
 from meshd.networks.ensure import creating
 from meshd.networks.removal import remove_network
 from meshd.runtime.cluster import Cluster
@@ -92,6 +92,11 @@ def network_of(tables: Tables, docker_id: str) -> Item | None:
     for item in networks.live(tables):
         if networks.facts(item).name == binding.name and _fits(item, binding.subnets):
             return item
+    if twins.heir(tables, binding.network) is not None:
+        raise NotFound(
+            f"network {binding.name} was created twice, and the one that remains has other subnets",
+            f"docker network rm {short_id}, then {shell.meshctl('docker', 'create', binding.name)}",
+        )
     raise NotFound(
         f"network {binding.name}, which backs this Docker network, was removed",
         f"docker network rm {short_id}; recreate it with meshctl network create and meshctl docker create",

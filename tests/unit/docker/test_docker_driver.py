@@ -21,6 +21,7 @@ from meshd.http.credentials import Peer
 from meshd.kernel.host.sockets import Listener
 from meshd.model import Kind, text_ip
 from meshd.networks import networks
+from meshd.networks.networks import create_network
 from meshd.networks.removal import remove_network
 from meshd.plan.changes.ops import PutElement
 from meshd.plan.elements import element
@@ -340,6 +341,15 @@ async def test_an_aux_address_is_kept_in_its_own_family_alone_on_all_hosts():
             assert "in use" in await engine.refused("IpamDriver.RequestAddress", body)
             await engine.stop(end)
         keep_all_aux(one.cluster)
+
+
+async def test_a_docker_network_whose_twin_was_merged_is_refused_with_the_way_out():
+    engine = await site()
+    keeper = await create_network(engine.cluster, NetworkRequest("keeper", subnets=("10.9.0.0/20",)))
+    await remove_network(engine.cluster, "blue", into=keeper.id)
+    body = {"NetworkID": NET, "EndpointID": EP, "Interface": {"Address": "10.1.0.2/20"}}
+    refusal = await engine.refused("NetworkDriver.CreateEndpoint", body)
+    assert "docker network rm a1b2c3d4e5f6, then meshctl docker create blue" in refusal
 
 
 async def test_a_network_removed_under_dockers_hands_is_said_to_be_and_one_made_anew_is_found():
