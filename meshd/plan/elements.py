@@ -105,7 +105,7 @@ class SetSpec(NamedTuple):
     # upper bounds. Ranges must not overlap. Changing an interval set gets slower as the set grows, which is
     # not so for other sets.
     interval: bool = False
-    size: int = 0  # the maximum number of elements; 0 means 65,535 in a learned set, and no limit in others
+    size: int = 0  # the maximum number of elements; 0 means LEARNED_SIZE in a learned set, else no limit
     timeout_s: int = 0  # in a learned set, how long an element stays after its last update
     counted: bool = False  # in a learned set, each element counts the packets that update it
     initial: tuple[str, ...] = ()  # the elements that a learned set is created with, in nft's syntax
@@ -256,7 +256,16 @@ _UNNAMED = ("fib saddr oifname", "ct zone", MSS)
 
 _LIKE = {"ifname": "iifname", "mark": "meta mark", "ether_addr": "ether saddr", "classid": "meta priority"}
 """``typeof`` takes expressions, not the names of types: an expression for each type."""
-_LEARNED_SIZE = 65535
+LEARNED_SIZE = 65536
+"""The default size of a learned set. The kernel preallocates a hash table for the size modulo 65,536, and
+scans all of it for expired elements. So a multiple of 65,536 costs nothing until the set fills.
+"""
+
+
+def expiry(timeout_s: int) -> list[str]:
+    """Return the nft options of a set whose elements expire. Long timeouts need no scan every second."""
+    interval_s = min(timeout_s // 30, 60)
+    return [f"timeout {timeout_s}s", *([f"gc-interval {interval_s}s"] if interval_s > 1 else ())]
 
 
 def declarations(family: str, sets: Mapping[str, SetSpec] = SETS) -> Iterable[str]:
@@ -274,14 +283,14 @@ def declarations(family: str, sets: Mapping[str, SetSpec] = SETS) -> Iterable[st
 
 def _options(spec: SetSpec) -> Iterable[str]:
     if spec.size or spec.learned:
-        yield f"size {spec.size or _LEARNED_SIZE}"
+        yield f"size {spec.size or LEARNED_SIZE}"
     flags = {"interval": spec.interval, "dynamic": spec.learned, "timeout": spec.timeout_s}
     if any(flags.values()):
         yield "flags " + ",".join(flag for flag, is_set in flags.items() if is_set)
     if spec.counted:
         yield "counter"
     if spec.timeout_s:
-        yield f"timeout {spec.timeout_s}s"
+        yield from expiry(spec.timeout_s)
     if spec.initial:
         yield f"elements = {{ {', '.join(spec.initial)} }}"
 

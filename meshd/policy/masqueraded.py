@@ -12,7 +12,7 @@ import zlib
 from collections.abc import Iterable
 
 from meshd.plan import barrier, names
-from meshd.plan.elements import Elements, SetSpec
+from meshd.plan.elements import LEARNED_SIZE, Elements, SetSpec
 from meshd.plan.rulesets import Ruleset
 from meshd.policy.words import ADDRESSES, BACK, CLASS, FAMILY, IN, PORT, learned_set, render, words
 
@@ -97,7 +97,7 @@ def chains() -> str:
     """Return the chains of the bridge table, and the maps that only they use."""
     text = ""
     for version, address in ADDRESSES.items():
-        text += learned_set(f"gateway{version}", f"type {PORT} : {address}", 1, 65535, "map")
+        text += learned_set(f"gateway{version}", f"type {PORT} : {address}", 1, LEARNED_SIZE, "map")
         text += learned_set(f"masqueraded{version}", f"type {CLASS} : {address}", _KEPT_S, _KEPT_MAX, "map")
         for way in BACK:
             template = _LATER + (_FIRST if way == IN else "")

@@ -34,7 +34,7 @@ The rules with ``$own_call`` and ``selves`` connect the two.
 """
 
 from meshd.plan import names
-from meshd.plan.elements import SetSpec
+from meshd.plan.elements import LEARNED_SIZE, SetSpec
 from meshd.policy.words import (
     ADDRESSES,
     BACK,
@@ -387,7 +387,7 @@ def chains() -> str:
     """Return the chains, and the sets that only they use."""
     openers = {"4": ADDRESSES[4], "6": ADDRESSES[6], f"_{IN}": PORT, f"_{OUT}": PORT}
     text = "".join(
-        learned_set(f"{name}_rates{suffix}", f"type {key}", 60, 65535)
+        learned_set(f"{name}_rates{suffix}", f"type {key}", 60, LEARNED_SIZE)
         for name in ("brief", "lasting", "open")
         for suffix, key in openers.items()
     )
