@@ -47,11 +47,17 @@ def main(argv: list[str] | None = None) -> int:
     parser.add_argument("--docker-names", action="store_true", help=argparse.SUPPRESS)
     # Internal option: updates Docker's networks to match meshd's (docker/synccommand.py).
     parser.add_argument("--docker-sync", action="store_true", help=argparse.SUPPRESS)
+    # Internal option: runs the Kubernetes watcher with the credentials in a folder (kubewatch/program.py).
+    parser.add_argument("--kubernetes-watcher", type=Path, help=argparse.SUPPRESS)
     options = parser.parse_args(argv)
     # An empty path usually comes from an unset shell variable, and would mean the current directory.
     if not options.config:
         parser.error("argument --config: must not be empty")
     try:
+        if options.kubernetes_watcher:  # its user cannot read the configuration
+            from meshd.kubewatch import program
+
+            program.main(options.kubernetes_watcher)
         settings = config.parse(files.read_operators(Path(options.config)), options.config)
         if options.check:
             _check_keys(Path(settings.gossip.keyring))

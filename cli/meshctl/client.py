@@ -86,6 +86,10 @@ class Client:
         status, raw = self._exchange("POST", target(segments, {}), body or {})
         return status, self._document(raw)
 
+    def put(self, *segments: str) -> Any:
+        """PUT /v1/SEGMENTS and return the JSON document."""
+        return self._document(self._exchange("PUT", target(segments, {}))[1])
+
     def patch(self, *segments: str, body: Mapping[str, Any]) -> Any:
         """PATCH with a JSON body and return the JSON document."""
         return self._document(self._exchange("PATCH", target(segments, {}), body)[1])

@@ -58,6 +58,7 @@ COMMANDS: dict[str, tuple[str, str]] = {
     "metrics": ("commands.cluster", "Print the daemon's metrics in Prometheus format."),
     "completion": ("commands.completion", "Print the completion script for a shell."),
     "cni": ("commands.cni", "Install the CNI plugin for container runtimes."),
+    "kubernetes": ("setup.kubernetes", "Enforce Kubernetes NetworkPolicy objects."),
     "netavark": ("commands.netavark", "Install the netavark plugin for podman 5 and later."),
     "lab": ("lab.commands", "Run a test cluster on this machine."),
     "help": ("commands.help", "Show help for a command."),

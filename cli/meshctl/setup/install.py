@@ -20,7 +20,14 @@ from meshctl.setup import distribution, files, runnable, systemd
 
 LIBRARY = "usr/local/lib"
 DOCKER_DOWN = "meshd-docker-down.socket"
-ON_DEMAND = (DOCKER_DOWN, "meshd-docker-names.socket", "meshd-docker-sync.socket", "meshd-runtimes.target")
+ON_DEMAND = (
+    DOCKER_DOWN,
+    "meshd-docker-names.socket",
+    "meshd-docker-sync.socket",
+    "meshd-kubernetes.socket",
+    "meshd-kubernetes.service",
+    "meshd-runtimes.target",
+)
 """The units that are never enabled, because other units start them."""
 TRANSIENT = (
     "meshd-docker-down@.service",

@@ -18,6 +18,7 @@ from meshctl.setup import install, systemd
 
 STATE = (
     "etc/meshd",
+    "etc/meshd-kubernetes",
     "var/lib/meshd",
     "run/meshd",
     "opt/cni/bin/meshd",
@@ -150,5 +151,6 @@ def _purge(root: Path) -> list[Path]:
         warn(line.removeprefix("meshd: warning: "))
     removed = _remove(root, STATE)
     if userdel := shutil.which("userdel", path="/usr/sbin:/sbin"):
-        subprocess.run([userdel, systemd.UNIT], capture_output=True, check=False)  # there may be no such user
+        for user in ("meshd", "meshd-kubernetes"):
+            subprocess.run([userdel, user], capture_output=True, check=False)  # there may be no such user
     return removed

@@ -1,0 +1,160 @@
+"""The Kubernetes watcher's credentials: their manifest, and how a node tests and stores them."""
+
+import base64
+import contextlib
+import grp
+import http.client
+import json
+import os
+import ssl
+from collections.abc import Iterator, Mapping
+from http import HTTPStatus
+from pathlib import Path
+from typing import Any, BinaryIO, NamedTuple
+from urllib.parse import urlsplit
+
+from meshctl.errors import Failed, reason
+from meshctl.params import Value
+from meshctl.setup import files, systemd
+
+NAME, NAMESPACE = "meshd", "kube-system"
+GROUP = "meshd-kubernetes"  # the watcher's Unix group
+RBAC = "rbac.authorization.k8s.io"
+COLLECTIONS = ("/apis/networking.k8s.io/v1/networkpolicies", "/api/v1/namespaces", "/api/v1/pods")
+SECRET_MAX_BYTES = 2 << 20
+ANSWER_S = 15.0
+GET_SECRET = f"kubectl -n {NAMESPACE} get secret {NAME} -o json"
+APPLY = "meshctl kubernetes manifest | kubectl apply -f -"
+
+
+class Access(NamedTuple):
+    """What the watcher needs to reach the API server."""
+
+    server: str
+    ca: str  # in PEM format
+    token: str
+
+
+def _server(text: str) -> str:
+    url = urlsplit(text)
+    plain = text.isascii() and text.isprintable() and not set(text) & set(" @?#")
+    if url.scheme != "https" or not url.hostname or url.port == 0 or not plain:
+        raise ValueError(f"{text!r} is not a URL such as https://192.0.2.10:6443")
+    return text.rstrip("/")
+
+
+SERVER = Value("url", _server)
+
+
+def manifest() -> list[dict[str, Any]]:
+    """Return the API objects that give the watcher its token."""
+    namespaced = {"name": NAME, "namespace": NAMESPACE}
+    verbs = ["list", "watch"]
+    return [
+        {"apiVersion": "v1", "kind": "ServiceAccount", "metadata": namespaced},
+        {
+            "apiVersion": "v1",
+            "kind": "Secret",
+            "metadata": {**namespaced, "annotations": {"kubernetes.io/service-account.name": NAME}},
+            "type": "kubernetes.io/service-account-token",
+        },
+        {
+            "apiVersion": f"{RBAC}/v1",
+            "kind": "ClusterRole",
+            "metadata": {"name": NAME},
+            "rules": [
+                {"apiGroups": [""], "resources": ["namespaces", "pods"], "verbs": verbs},
+                {"apiGroups": ["networking.k8s.io"], "resources": ["networkpolicies"], "verbs": verbs},
+            ],
+        },
+        {
+            "apiVersion": f"{RBAC}/v1",
+            "kind": "ClusterRoleBinding",
+            "metadata": {"name": NAME},
+            "roleRef": {"apiGroup": RBAC, "kind": "ClusterRole", "name": NAME},
+            "subjects": [{"kind": "ServiceAccount", **namespaced}],
+        },
+    ]
+
+
+def yaml(document: Mapping[str, Any]) -> Iterator[str]:
+    """Yield the lines of one of the manifest's objects, none of whose single strings needs quotes."""
+    for key, value in document.items():
+        if isinstance(value, str):
+            yield f"{key}: {value}"
+        elif isinstance(value, dict):
+            yield from (f"{key}:", *(f"  {line}" for line in yaml(value)))
+        elif isinstance(value[0], str):
+            yield f"{key}: {json.dumps(value)}"
+        else:
+            yield f"{key}:"
+            for first, *others in map(yaml, value):
+                yield from (f"- {first}", *(f"  {line}" for line in others))
+
+
+def read_secret(stream: BinaryIO, server: str) -> Access:
+    """Read a ServiceAccount token Secret in JSON. Raises Failed, without quoting the input."""
+    try:
+        data = json.loads(stream.read(SECRET_MAX_BYTES))["data"]
+        ca, token = (
+            base64.b64decode(data[key], validate=True).decode("ascii") for key in ("ca.crt", "token")
+        )
+        if not (token := token.strip()) or not token.isprintable():
+            raise ValueError
+        ssl.create_default_context(cadata=ca or "none")  # without cadata, it would trust the public CAs
+    except (ValueError, LookupError, TypeError, RecursionError, OSError):
+        raise Failed(
+            "the input is not a Secret in JSON with a token and a CA certificate; nothing was changed",
+            f"pass the output of {GET_SECRET}; Kubernetes fills it in a moment after {APPLY}",
+        ) from None
+    return Access(server, ca, token)
+
+
+def check(access: Access) -> None:
+    """Make sure that the API server lets the token list all that the watcher needs. Raises Failed."""
+    url = urlsplit(access.server)
+    context = ssl.create_default_context(cadata=access.ca)
+    for path in COLLECTIONS:
+        try:
+            connection = http.client.HTTPSConnection(url.netloc, timeout=ANSWER_S, context=context)
+            with contextlib.closing(connection):
+                headers = {"Authorization": f"Bearer {access.token}"}
+                connection.request("GET", f"{url.path}{path}?limit=1", headers=headers)
+                with connection.getresponse() as response:
+                    status = response.status
+        except (OSError, http.client.HTTPException, UnicodeError) as error:
+            why = reason(error) if isinstance(error, OSError) else "its response is not HTTP"
+            raise Failed(
+                f"the connection to {access.server} failed: {why}; nothing was changed",
+                "give --server the URL from kubelet's kubeconfig",
+            ) from None
+        if status != HTTPStatus.OK:
+            hints: dict[int, str] = {
+                HTTPStatus.UNAUTHORIZED: f"the token is not valid there; get the current one: {GET_SECRET}",
+                HTTPStatus.FORBIDDEN: f"the account lacks its permissions: {APPLY}",
+            }
+            what = f"{access.server} answered {status} to a request for {path}; nothing was changed"
+            raise Failed(what, hints.get(status, "check --server, or try again later"))
+
+
+def store(access: Access, folder: Path) -> None:
+    """Write the files that the watcher reads (meshd/kubewatch/program.py). Raises Failed."""
+    try:
+        group = grp.getgrnam(GROUP).gr_gid
+    except KeyError:
+        if systemd.runs():
+            raise Failed(
+                f"the group {GROUP} does not exist; nothing was changed", "meshctl install"
+            ) from None
+        group = os.getegid()
+    try:
+        folder.mkdir(mode=0o700, exist_ok=True)
+        os.chown(folder, -1, group)
+        folder.chmod(0o2750)  # setgid: a token that another program writes here gets the group too
+        # The URL comes last, because the watcher's socket unit starts only if that file exists.
+        for name, text in (("ca.crt", access.ca), ("token", access.token), ("server", access.server)):
+            files.put(folder / name, f"{text.strip()}\n".encode(), 0o640)
+    except OSError as error:
+        raise Failed(
+            f"{folder} cannot be written: {reason(error)}", "run the command again as root"
+        ) from None

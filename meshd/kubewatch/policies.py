@@ -1,0 +1,81 @@
+"""Translates a NetworkPolicy into the daemon's form, in which a named group stands for each pod selection."""
+
+import hashlib
+import re
+from ipaddress import IPv4Network, IPv6Network, ip_network
+from typing import NamedTuple
+
+from meshd.kubernetes import protocol
+from meshd.kubewatch import objects
+from meshd.kubewatch.selectors import Selector, in_namespace, requirements
+
+LEADING_ZEROS = re.compile(r"(?<![0-9a-fA-F])0+(?=[0-9])")
+MAPPED_PREFIX_BITS = 96  # of ::ffff:0:0/96, which holds IPv4 addresses in IPv6 notation
+
+
+class Translated(NamedTuple):
+    """A policy, and the pods that it depends on."""
+
+    subjects: Selector  # the pods that it isolates
+    rules: protocol.Policy
+    groups: dict[str, Selector]
+    # The port names in egress rules that match by address. Any pod with such a port can be a destination.
+    port_names: frozenset[str]
+
+
+def translate(policy: objects.NetworkPolicy) -> Translated:
+    """Translate a policy. Rules of a direction that its policyTypes omit have no effect."""
+    spec, namespace = policy.spec, policy.metadata.namespace
+    types = spec.policy_types or (("Ingress", "Egress") if spec.egress else ("Ingress",))
+    groups: dict[str, Selector] = {}
+
+    def rule(peers: tuple[objects.Peer, ...], ports: tuple[objects.Port, ...]) -> protocol.Rule:
+        selectors = {_group_name(found): found for peer in peers if (found := _selector(peer, namespace))}
+        groups.update(selectors)
+        blocks = tuple(_block(peer.ip_block) for peer in peers if peer.ip_block)
+        return protocol.Rule(
+            tuple(selectors), blocks if peers else protocol.ANYWHERE, tuple(map(_port, ports))
+        )
+
+    ingress = tuple(rule(each.sources, each.ports) for each in spec.ingress) if "Ingress" in types else None
+    egress = tuple(rule(each.destinations, each.ports) for each in spec.egress) if "Egress" in types else None
+    port_names = {port.name for each in egress or () if each.blocks for port in each.ports if port.name}
+    subjects = Selector(in_namespace(namespace), requirements(spec.pod_selector))
+    return Translated(subjects, protocol.Policy(ingress, egress), groups, frozenset(port_names))
+
+
+def _selector(peer: objects.Peer, namespace: str) -> Selector | None:
+    """Return the pods that a peer selects. None for an ipBlock, and for an unknown kind of peer."""
+    if peer.namespace_selector is not None:
+        return Selector(requirements(peer.namespace_selector), requirements(peer.pod_selector))
+    if peer.pod_selector is not None:
+        return Selector(in_namespace(namespace), requirements(peer.pod_selector))
+    return None
+
+
+def _group_name(selector: Selector) -> str:
+    """Return a short name, because it is repeated for each pod of the group."""
+    return hashlib.blake2b(repr(selector).encode(), digest_size=12).hexdigest()
+
+
+def _port(entry: objects.Port) -> protocol.Port:
+    if entry.port is None:
+        return protocol.Port(entry.protocol)
+    if isinstance(entry.port, str):
+        return protocol.Port(entry.protocol, name=entry.port)
+    return protocol.Port(entry.protocol, entry.port, entry.end_port or entry.port)
+
+
+def _block(block: objects.IpBlock) -> protocol.Block:
+    return protocol.Block(_cidr(block.cidr), tuple(map(_cidr, block.excepted)))
+
+
+def _cidr(text: str) -> str:
+    """Return a range in its canonical form.
+
+    The API server also accepts host bits, IPv4 in IPv6 notation, and leading zeros in decimal numbers.
+    """
+    found = ip_network(LEADING_ZEROS.sub("", text), strict=False)
+    if isinstance(found, IPv6Network) and (mapped := found.network_address.ipv4_mapped):
+        return str(IPv4Network((mapped, found.prefixlen - MAPPED_PREFIX_BITS)))
+    return str(found)
