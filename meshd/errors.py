@@ -6,6 +6,8 @@ http/errors.py maps its ``code`` to an HTTP status.
 
 from collections.abc import Iterable, Sequence
 
+_OUTCOMES = ("; nothing was changed", "; nothing was started")
+
 
 class MeshdError(Exception):
     """Base class of all errors that meshd raises deliberately."""
@@ -14,14 +16,29 @@ class MeshdError(Exception):
     code = "failed"
 
     def __init__(
-        self, what: str, hint: str = "", *, code: str | None = None, lines: Sequence[str] = ()
+        self,
+        what: str,
+        hint: str = "",
+        *,
+        code: str | None = None,
+        lines: Sequence[str] = (),
+        choices: Sequence[str] = (),
     ) -> None:
         super().__init__(what)
         self.what = what  # a one-line description, without a trailing full stop
         self.hint = hint
         self.lines = lines  # commands or configuration lines that are printed after the hint
+        self.choices = choices  # the valid names that the hint offers in place of an unknown one
         if code is not None:
             self.code = code
+
+    @property
+    def cause(self) -> str:
+        """``what`` without its statement of what was left unchanged, for a caller whose outcome differs."""
+        cause = self.what
+        for outcome in _OUTCOMES:
+            cause = cause.replace(outcome, "")
+        return cause
 
 
 class BadRequest(MeshdError):
@@ -48,6 +65,13 @@ class InUse(Conflict):
     def __init__(self, what: str, hint: str, holders: Iterable[bytes]) -> None:
         super().__init__(what, hint)
         self.holders = tuple(holders)
+
+
+class AddressInUse(InUse):
+    """Endpoints already have the requested IP address. Nothing was changed."""
+
+    def __init__(self, what: str, holders: Iterable[bytes]) -> None:
+        super().__init__(what, "choose another address", holders)
 
 
 class Unavailable(MeshdError):

@@ -1,7 +1,7 @@
 """Start-up: loads the state and identity, binds the sockets, and builds the cluster object.
 
 Start-up is the same after a crash as after a clean stop. The kernel's objects are read and adopted later
-(runtime/reconcile.py).
+(runtime/reconcile/).
 """
 
 import contextlib
@@ -86,14 +86,14 @@ def load(settings: Settings, stack: contextlib.ExitStack) -> Host:
     state_dir, run_dir = Path(settings.host.state_dir), Path(settings.host.run_dir)
     keyring = Path(settings.gossip.keyring)
     left = BootCopy.left_in(run_dir)
-    restored = "" if left is None else restore.restore(state_dir, left, keyring, boot_id())
+    restored = restore.Restored() if left is None else restore.restore(state_dir, left, keyring, boot_id())
     ring, told = load_ring(keyring, state_dir), founding.read(keyring)
     who = identity.load(state_dir, told.cluster_secret(ring.primary), os.urandom, machine_id())
     journal = Journal(state_dir, BootCopy(run_dir, who.host))
     with files.refusals(state_dir / "journal"):
         entries = journal.load()
-    if restored and not who.new:
-        journal.restored = restored
+    if restored.problem and not who.new:
+        journal.restored, journal.was_empty = restored
     stack.callback(journal.close)
     store = replay(entries, who.secret)
     forgotten = store.get(Kind.FORGOTTEN, who.host)
@@ -254,7 +254,7 @@ def report_state(cluster: Cluster, adoption: Adoption, host: Host) -> None:
             f"{journal.restored}; nothing was lost"
         )
         hint = "check that disk for faults, then restart meshd to clear this warning"
-        if journal.restored == restore.EMPTY:
+        if journal.was_empty:
             anew = duplicate_id.reset_instructions(cluster.settings)
             hint += f"; to start as a new host instead (containers may lose their names): {anew}"
         cluster.alarms.report(RESTORED(summary, hint))

@@ -11,7 +11,7 @@ from collections.abc import Iterator, Set
 from meshd.addresses import obtain
 from meshd.addresses.obtain import Recipient
 from meshd.addresses.split import take
-from meshd.errors import BadRequest, Conflict, InUse, Unavailable
+from meshd.errors import AddressInUse, BadRequest, Conflict, Unavailable
 from meshd.model import EndpointId, Item, text_ip
 from meshd.networks.networks import is_local
 from meshd.runtime.tables import Tables
@@ -154,7 +154,7 @@ def _check(to: Recipient, ip: bytes) -> None:
             raise Conflict(f"{told} is the address of service {service.name}", "choose another address")
     holders = [id_ for id_ in who_has(to.cluster, to.network, ip) if id_ not in to.mine]
     if holders:
-        raise InUse(f"{told} is in use by endpoint {min(holders).hex()}", "choose another address", holders)
+        raise AddressInUse(f"{told} is in use by endpoint {min(holders).hex()}", holders)
 
 
 async def _hold(to: Recipient, index: int) -> bool:

@@ -8,7 +8,7 @@ sends the requests and waits.
 from meshd import shell
 from meshd.addresses import obtain
 from meshd.addresses.obtain import Recipient
-from meshd.errors import InUse, Unavailable
+from meshd.errors import AddressInUse, Unavailable
 from meshd.model import ID_BYTES, EndpointId, HostId, Item, NetworkId, text_ip
 from meshd.networks.grant_requests import GrantRequests
 from meshd.networks.networks import by_id, is_local
@@ -31,7 +31,7 @@ async def take(to: Recipient, ip: bytes) -> None:
         holders = (holders | {*cluster.usage.of(singles).holders.get(place_of(ip), ())}) - to.mine
         if holders:
             what = f"{text_ip(ip)} of network {layout.name} is in use"
-            raise InUse(what, "choose another address", holders)
+            raise AddressInUse(what, holders)
         return
     await _own(to, ip)
     space = None if index is None else layout.space_at(index)
@@ -154,7 +154,7 @@ def _only(to: Recipient, id_: EndpointId, index: int) -> bytes:
     found = [ip for ip in ips if (singles, place_of(ip)) in uses]
     if len(found) != 1:
         what = f"{' and '.join(map(text_ip, ips))} are in use by endpoint {id_.hex()}"
-        raise InUse(what, "choose another address", [id_])
+        raise AddressInUse(what, [id_])
     return found[0]
 
 

@@ -5,6 +5,7 @@ from collections import Counter
 import msgspec
 
 from meshd import __version__
+from meshd.hosts.admission_checks import JoinRefusal, join_refusal
 from meshd.hosts.checksums import Offload
 from meshd.hosts.health import health
 from meshd.model import text_id
@@ -87,6 +88,7 @@ class StatusShape(msgspec.Struct, frozen=True):
     kernel: KernelShape
     keys: KeysShape
     health: list[str]
+    join_refusal: JoinRefusal | None
     version: str
     loop: LoopShape
     offload: list[OffloadShape]
@@ -110,6 +112,7 @@ def status(cluster: Cluster) -> StatusShape:
         kernel=KernelShape(not missing and not stale, missing, stale),
         keys=KeysShape(f"{cluster.node.sealer.keyring.primary.id:04x}"),
         health=health(cluster),
+        join_refusal=join_refusal(cluster),
         version=__version__,
         loop=LoopShape(
             round(cluster.lag.last_s * 1000, 3), round(cluster.lag.worst_s(cluster.now()) * 1000, 3)

@@ -242,7 +242,7 @@ async def _add(cluster: Cluster, call: CniCall, config: Config) -> bytes:
     if requested and (why := publish.unfit(network)) is not None:
         # Warn instead of failing. podman asks each of a container's networks to publish the ports, so another
         # network may publish them.
-        warnings.append(f"ports are not published on this network: {why.what.removeprefix('published: ')}")
+        warnings.append(f"ports are not published on this network: {why.what}")
         requested = ()
     wanted = wanted._replace(
         published=ports.not_published_by(cluster, siblings, requested),
@@ -288,7 +288,7 @@ async def _with_kept_labels(cluster: Cluster, owner: Owner, asked: AddRequest) -
             return asked
         found = await trio.to_thread.run_sync(kept.recall)
     except StateError as error:
-        why = error.what.removesuffix("; nothing was started")
+        why = error.cause
         what = f"cannot keep the container's labels, on which its isolation may depend: {why}"
         raise CniRefusal(Code.AGAIN, what, "repair the disk, or recreate the container") from None
     return msgspec.structs.replace(asked, request=msgspec.structs.replace(asked.request, labels=found))

@@ -2,6 +2,7 @@
 
 from collections.abc import Sequence
 from functools import partial
+from typing import NamedTuple
 
 import msgspec
 import structlog
@@ -24,7 +25,19 @@ from meshd.state.readiness import Health
 log = structlog.get_logger("meshd.docker")
 
 BAD_LABEL = AlarmKind("docker-labels", check="names")
-UNVERIFIED = "its labels are ignored, because Docker does not report its image's labels"
+
+
+class _Problem(NamedTuple):
+    """Why a container's label has no effect, and what to do about it."""
+
+    what: str
+    hint: str = "correct the label and recreate the container"
+
+
+UNVERIFIED = _Problem(
+    "its labels are ignored, because Docker does not report its image's labels",
+    "pull or build the image if it was removed, and recreate the container",
+)
 
 
 def may_be_dockers(attachment: Attachment) -> bool:
@@ -37,7 +50,7 @@ class Describer:
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
-        self._problems: dict[EndpointId, str] = {}
+        self._problems: dict[EndpointId, _Problem] = {}
         self.paused: dict[EndpointId, str] = {}  # Docker's name for the container of each paused endpoint
         self.unhealthy: dict[EndpointId, str] = {}  # the same for containers that fail their health check
 
@@ -60,14 +73,14 @@ class Describer:
         on = {id_: cluster.endpoints[id_].network for id_ in found}
         networks = {id_: cluster.networks[on[id_]] for id_ in found if on[id_] in cluster.networks}
         meaning = containerlabels.interpret(container.labels or {}, networks)
-        problems = meaning.problems if container.labels is not None else [UNVERIFIED]
+        problems = [UNVERIFIED] if container.labels is None else [*map(_Problem, meaning.problems)]
         for id_, called in found.items():
             if (endpoint := cluster.endpoints.get(id_)) is None:
                 continue
             try:  # labels already on the endpoint (from --driver-opt) override the container's labels
                 merged = labels.from_mapping(meaning.labels | labels.to_mapping(endpoint.labels))
             except BadRequest as error:
-                merged, problems = None, [error.what, *problems]
+                merged, problems = None, [_Problem(error.what), *problems]
             service = meaning.services.get(id_)
             declares = labelspec.UNUSABLE if meaning.invalid or starting else ""
             declares = labelspec.text(service.name, service.settings) if service else declares
@@ -77,7 +90,7 @@ class Describer:
             except MeshdError as error:
                 log.info("could not name the container's endpoint", container=called.name, error=error.what)
         # A problem can end while the container runs, for example when it is connected to another network.
-        self._problems = {id_: text for id_, text in self._problems.items() if id_ not in found}
+        self._problems = {id_: each for id_, each in self._problems.items() if id_ not in found}
         if problems:
             self._problems |= dict.fromkeys(found, problems[0])
         self.review()
@@ -86,12 +99,10 @@ class Describer:
     def review(self) -> None:
         """Raise the docker-labels alarm if a running container has an unusable label, or else clear it."""
         endpoints = self._cluster.endpoints
-        self._problems = {id_: text for id_, text in self._problems.items() if id_ in endpoints}
-        correct = "correct the label and recreate the container"
-        restore = "pull or build the image if it was removed, and recreate the container"
+        self._problems = {id_: each for id_, each in self._problems.items() if id_ in endpoints}
         alarms = (
-            BAD_LABEL(f"container {endpoints[id_].name}: {text}", restore if text == UNVERIFIED else correct)
-            for id_, text in self._problems.items()
+            BAD_LABEL(f"container {endpoints[id_].name}: {problem.what}", problem.hint)
+            for id_, problem in self._problems.items()
         )
         self._cluster.alarms.update(BAD_LABEL, next(alarms, None))
 

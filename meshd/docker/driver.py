@@ -28,7 +28,7 @@ from meshd.endpoints.attach import attach
 from meshd.endpoints.detach import detach, detach_ahead, release_vanished
 from meshd.endpoints.interface import default_routes, routes_inside
 from meshd.endpoints.request import AttachRequest, Requester, check
-from meshd.errors import BadRequest, InUse, NotFound
+from meshd.errors import AddressInUse, BadRequest, InUse, NotFound
 from meshd.http.body import convert, decode
 from meshd.model import UNKNOWN_NETNS, Endpoint, EndpointId, Item, Network, Subnet, text_id, text_ip, text_mac
 from meshd.networks import networks
@@ -198,7 +198,7 @@ async def _replace(cluster: Cluster, network: Item, ips: Iterable[bytes], ask: c
 def _explained(tables: Tables, ask: cnm.CreateEndpoint, error: InUse) -> InUse:
     """Add an explanation to an address conflict if Docker's own IPAM assigned the address."""
     binding = docker.bound(tables, ask.NetworkID)
-    if binding is None or binding.ours or "in use" not in error.what:
+    if binding is None or binding.ours or not isinstance(error, AddressInUse):
         return error
     return InUse(
         f"{error.what}; Docker's own IPAM assigned it again because it only tracks this engine's addresses",

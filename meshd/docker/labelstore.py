@@ -43,7 +43,7 @@ class LabelStore:
                 try:
                     await trio.to_thread.run_sync(self._update, facts)
                 except StateError as error:
-                    why = error.what.removesuffix("; nothing was started")
+                    why = error.cause
                     log.warning("cannot update the saved labels of containers", error=why, seldom=True)
 
     def _update(self, facts: ContainerFacts) -> None:

@@ -62,8 +62,8 @@ async def _gathered(publications: Iterable[Publication]) -> tuple[Publication, .
 
 
 def unfit(facts: Network) -> BadRequest | None:
-    """Return the error to raise if a network does not support published ports, otherwise None."""
-    what = f"published: network {facts.name} is"
+    """Return why a network does not support published ports, or None if it does."""
+    what = f"network {facts.name} is"
     if facts.internal:
         return BadRequest(
             f"{what} internal, so it cannot be reached from outside", "attach to another network as well"
@@ -86,7 +86,7 @@ async def check(
         return ()
     facts = networks.facts(network)
     if (why := unfit(facts)) is not None:
-        raise why
+        raise BadRequest(f"published: {why.what}", why.hint)
     served = {ipaddress.ip_network(subnet.cidr).version for subnet in facts.subnets}
     for one in wanted:
         if one.family and one.family not in served:

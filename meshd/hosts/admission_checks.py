@@ -6,7 +6,9 @@ Also reads the new token when `meshctl join` is run again on a host that was alr
 import os
 from ipaddress import ip_address
 from pathlib import Path
-from typing import NamedTuple
+from typing import Literal, NamedTuple
+
+import msgspec
 
 from meshd import seed, shell
 from meshd.alarms import Alarm, AlarmKind
@@ -28,7 +30,7 @@ UNREADABLE_S = 60.0
 
 REJOIN = "get a new token with `meshctl token` on a member, then run here"
 JOIN = "meshctl join TOKEN"
-# `meshctl join` recognises these messages by their first words, so keep those words unchanged.
+# Earlier versions of `meshctl join` recognise these messages by their first words.
 TOKENS = {
     Answer.USED_UP: "the token is single-use, and another host has already joined with it",
     Answer.EXPIRED: "the token has expired",
@@ -36,6 +38,14 @@ TOKENS = {
     Answer.OUTDATED: "the token is older than the cluster's latest key rotation or expulsion",
 }
 OTHER_OPERATOR = "the cluster's key is signed by an operator's key that this host does not trust"
+
+
+class JoinRefusal(msgspec.Struct, frozen=True):
+    """Why this host cannot join: its token was refused, or it does not trust the cluster's operator key."""
+
+    cause: Literal["token", "operator"]
+    error: str
+    hint: str
 
 
 class NewToken(NamedTuple):
@@ -48,6 +58,17 @@ class NewToken(NamedTuple):
 def look(cluster: Cluster) -> None:
     """Raise or clear the alarm that this host is not admitted. Call periodically, and after a refusal."""
     cluster.alarms.update(REFUSED, _refused(cluster) or _unanswered(cluster))
+
+
+def join_refusal(cluster: Cluster) -> JoinRefusal | None:
+    """Return the current refusal to admit this host, if `meshctl join` can report or resolve it."""
+    refusal, alarm = cluster.node.ring_talk.refusal, _refused(cluster)
+    if refusal is None or alarm is None:
+        return None
+    answer, host = refusal.reply
+    if answer is None:
+        return JoinRefusal("operator", alarm.summary, alarm.advice)
+    return JoinRefusal("token", alarm.summary, alarm.advice) if answer in TOKENS or not host else None
 
 
 def _refused(cluster: Cluster) -> Alarm | None:

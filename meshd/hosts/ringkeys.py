@@ -57,7 +57,7 @@ class RingFile:
             try:
                 await trio.to_thread.run_sync(self._write, copy, format_keyring(ring))
             except StateError as error:
-                what = error.what.removesuffix("; nothing was started")
+                what = error.cause
                 raise Unavailable(f"the ring key cannot be saved: {what}", error.hint) from None
             self._kept = ring
 

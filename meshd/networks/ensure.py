@@ -18,6 +18,7 @@ from meshd.runtime.cluster import Cluster
 from meshd.runtime.clusterlock import ClusterLock
 from meshd.runtime.tables import Tables
 from meshd.state.networks.matching import differences
+from meshd.state.networks.pools import PoolExhausted
 from meshd.state.networks.request import BUILTIN_NAMES, KIND_OF_DRIVER, NetworkRequest
 
 # How long to wait for news that another host created a network of the same name without the lock, as earlier
@@ -110,7 +111,7 @@ async def ensure_bridge(cluster: Cluster) -> None:
         await networks.ensure_default_bridge(cluster)
     except Unavailable as error:
         summary = f"there is no network bridge on this host: {error.what}"
-        if "pools.v4" in error.what:
+        if isinstance(error, PoolExhausted) and error.setting == "pools.v4":
             hint = "add a free range to [pools] v4 in the configuration, then"
             cluster.alarms.report(NO_BRIDGE(summary, hint, remedy="systemctl restart meshd"))
         else:

@@ -148,7 +148,7 @@ class Recorder:
             await trio.to_thread.run_sync(_store, self._path, self.history.saved())
             self._changed = False
         except StateError as error:
-            why = error.what.removesuffix("; nothing was started")
+            why = error.cause
             log.warning("cannot save the denied flows", error=why, seldom=True)
 
     def _now(self) -> float:

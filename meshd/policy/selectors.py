@@ -131,11 +131,8 @@ def domain_patterns(name: str) -> Iterator[Selector]:
 
 def excepting(selector: Selector, texts: Sequence[str]) -> Selector:
     """Return an INTERNET selector with further addresses or CIDRs left out. Raises BadRequest."""
-    try:
-        prefixes = {*exceptions_of(selector), *(ipaddress.ip_network(_parse_prefix(each)) for each in texts)}
-    except BadRequest as error:
-        hint = "an exception is an address or a CIDR" if error.hint == FORMS else error.hint
-        raise BadRequest(error.what, hint) from None
+    added = (_parse_prefix(each, "an exception is an address or a CIDR") for each in texts)
+    prefixes = {*exceptions_of(selector), *map(ipaddress.ip_network, added)}
     ordered = sorted(prefixes, key=lambda each: (each.version, each))
     value = "-".join([INTERNET.value, *(str(each) for each in ordered)])
     if len(value) > SELECTOR_MAX_CHARS:
@@ -154,13 +151,13 @@ def exceptions_of(selector: Selector) -> tuple[_Prefix, ...]:
     return tuple(map(ipaddress.ip_network, texts))
 
 
-def _parse_prefix(text: str) -> str:
+def _parse_prefix(text: str, forms: str = FORMS) -> str:
     try:
         given = ipaddress.ip_interface(text)
     except ValueError:
-        raise BadRequest(f"{text[:80]!r} is neither an address nor a CIDR", FORMS) from None
+        raise BadRequest(f"{text[:80]!r} is neither an address nor a CIDR", forms) from None
     if "%" in text:
-        raise BadRequest(f"{text[:80]!r} has a zone, which a selector cannot have", FORMS)
+        raise BadRequest(f"{text[:80]!r} has a zone, which a selector cannot have", forms)
     if given.ip != given.network.network_address:
         hint = f"write {given.network} for the whole range, or {given.ip} for that address"
         raise BadRequest(f"{text} has address bits beyond its prefix length", hint)

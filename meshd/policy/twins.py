@@ -84,7 +84,7 @@ def obstacle(cluster: Cluster, pair: Pair) -> str:
             if other is not None and spec.settings_of(other) != settings:
                 return f"both have a service {service.name}, with different settings"
     except MeshdError as error:
-        return error.what.removesuffix("; nothing was changed")
+        return error.cause
     if prefix := next(_foreign_prefixes(policy.rules.values(), twin, keeper), None):
         return f"a rule names {prefix}, which is in a subnet that only one of them has"
     if cluster.has_containers(pair.keeper) and _has_old_policy(cluster, pair):
@@ -213,7 +213,7 @@ class Merger:
             try:
                 await _merge(cluster, pair, synced)
             except MeshdError as error:
-                self._back_off(pair.twin, error.what.removesuffix("; nothing was changed"))
+                self._back_off(pair.twin, error.cause)
         late, self._late = self._late, False
         for pair in {*_late_records(cluster)} if late else ():
             try:

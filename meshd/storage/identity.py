@@ -35,6 +35,10 @@ RESTORE = (
 )
 
 
+class _LaterFormat(StateError):
+    """The identity file has a format that this version does not know."""
+
+
 class Identity(msgspec.Struct, frozen=True):
     """This host's id and secrets."""
 
@@ -132,7 +136,7 @@ def _is_damaged(path: Path, text: bytes, copy: BootCopy) -> bool:
     try:
         _, machine = _parse(path, text)
     except StateError as error:
-        later = error.hint != RESTORE
+        later = isinstance(error, _LaterFormat)
         if later and not (nearly_equal(text, copy.read("identity")) and copy.nearly_equals(path.parent)):
             raise
         return True
@@ -174,7 +178,7 @@ def _parse(path: Path, text: bytes) -> tuple[Identity, str]:
         version = _FORMAT
     if version != _FORMAT:
         what = f"{path}: written in format {version!r}, this version reads {_FORMAT}; nothing was changed"
-        raise StateError(what, "run the version of meshd that wrote it, or a later one")
+        raise _LaterFormat(what, "run the version of meshd that wrote it, or a later one")
     raise StateError(f"{path}: not a valid identity file; nothing was changed", RESTORE)
 
 

@@ -53,6 +53,8 @@ class Journal:
         """
         self.restored = ""
         """Why ``load`` replaced the files on disk with their copies from run_dir, or "" if it did not."""
+        self.was_empty = False
+        """Whether they were restored because state_dir was empty."""
         self.lost = ""
         """A message that says where ``load`` found damaged journal records, or "" if it found none."""
 

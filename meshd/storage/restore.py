@@ -5,6 +5,7 @@ journal.py restores the journal and the snapshot.
 """
 
 from pathlib import Path
+from typing import NamedTuple
 
 from meshd.errors import ConfigError
 from meshd.model import HOST_NETNS, Attachment, Kind, Rank
@@ -13,23 +14,28 @@ from meshd.storage.bootcopy import BootCopy, nearly_equal, replay
 from meshd.storage.journalfiles import LaterFormatError
 from meshd.wire import keys
 
-EMPTY = "it was empty"
+
+class Restored(NamedTuple):
+    """What ``restore`` has found."""
+
+    problem: str = ""  # why files were restored, or "" if none was
+    was_empty: bool = False  # state_dir had neither an identity nor any state
 
 
-def restore(state_dir: Path, copy: BootCopy, seed: Path, boot_id: str) -> str:
+def restore(state_dir: Path, copy: BootCopy, seed: Path, boot_id: str) -> Restored:
     """Restore a damaged or missing identity or keyring. ``seed`` is the operator's keyring file.
 
-    Return a description of the problem, or "" if there was none. Raises StateError, ConfigError.
+    Raises StateError, ConfigError.
     """
     if not identity.is_empty(state_dir):
         of_identity = identity.restore(state_dir, copy)
-        return _restore_ring(state_dir, copy, seed) or of_identity
+        return Restored(_restore_ring(state_dir, copy, seed) or of_identity)
     if not (_serves_containers(copy, boot_id) and _same_cluster(copy, seed)):
-        return ""
+        return Restored()
     for name in ("keyring", "identity"):  # identity last, so that the next start retries after a crash
         if kept := copy.read(name):
             files.put_back(state_dir / name, kept)
-    return EMPTY
+    return Restored("it was empty", was_empty=True)
 
 
 def _serves_containers(copy: BootCopy, boot_id: str) -> bool:

@@ -281,12 +281,22 @@ def _check_invited(client: Client, given: Token) -> None:
     Also, if the daemon reports that it does not trust the operator key that signed the ring key, tell it to
     trust the operator key in the token.
     """
-    for line in client.get("status").get("health") or ():
-        if line.startswith("the token "):
-            what, _, hint = line.partition("; ")
-            raise Failed(what, hint)
-        if line.startswith(OTHER_OPERATOR) and given.operator:
-            client.post("operator", body={"key": given.operator, "former": given.former, "replace": True})
+    status = client.get("status")
+    refusal = status["join_refusal"] if "join_refusal" in status else _refusal_of_earlier_daemon(status)
+    if refusal and refusal["cause"] == "token":
+        raise Failed(refusal["error"], refusal["hint"])
+    if refusal and refusal["cause"] == "operator" and given.operator:
+        client.post("operator", body={"key": given.operator, "former": given.former, "replace": True})
+
+
+def _refusal_of_earlier_daemon(status: dict[str, Any]) -> dict[str, str] | None:
+    """Derive ``join_refusal`` from the warnings of a daemon that lacks this field, as after an upgrade."""
+    for line in status.get("health") or ():
+        for cause, beginning in (("token", "the token "), ("operator", OTHER_OPERATOR)):
+            if line.startswith(beginning):
+                error, _, hint = line.partition("; ")
+                return {"cause": cause, "error": error, "hint": hint}
+    return None
 
 
 def _heard_since(member: dict[str, Any], since: float) -> bool:

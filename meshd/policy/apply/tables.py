@@ -38,7 +38,7 @@ class Source:
             yield
         except MeshdError as error:
             form = next((each for each in (Conflict, Unavailable) if isinstance(error, each)), BadRequest)
-            what = f"{self.where(place)}: {error.what.replace(UNCHANGED, '')}{UNCHANGED}"
+            what = f"{self.where(place)}: {error.cause}{UNCHANGED}"
             raise form(what, error.hint, code=None if form is BadRequest else error.code) from None
 
 

@@ -18,7 +18,7 @@ import msgspec
 
 from meshd import shell
 from meshd.config import COOLDOWN_S, GRANT_DEPTH_MAX, GRANT_DEPTH_MAX_ONE
-from meshd.errors import BadRequest, InUse, Unavailable
+from meshd.errors import AddressInUse, BadRequest, Unavailable
 from meshd.model import EndpointId, HostId
 from meshd.state.addresses.confirm import Unconfirmed
 from meshd.state.addresses.grants import Block, GrantBook
@@ -164,7 +164,7 @@ def _explicit(
         raise BadRequest(f"{ip} cannot be assigned to an endpoint: it is {reason}", "choose another address")
     holders = [holder for holder in use.holders.get(want, ()) if holder not in mine]
     if holders:
-        raise InUse(f"{ip} is in use by endpoint {min(holders).hex()}", "choose another address", holders)
+        raise AddressInUse(f"{ip} is in use by endpoint {min(holders).hex()}", holders)
     found = book.block_of(space.network, want)
     if found is None:
         raise _unowned(ip, space, book, want, name_of)

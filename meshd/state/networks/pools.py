@@ -25,6 +25,14 @@ about.
 """
 
 
+class PoolExhausted(Unavailable):
+    """The configured pools have no free subnet. ``setting`` is "pools.v4" or "pools.v6"."""
+
+    def __init__(self, setting: str, what: str, hint: str) -> None:
+        super().__init__(what, hint)
+        self.setting = setting
+
+
 def ula48(secret: bytes) -> ipaddress.IPv6Network:
     """Derive the cluster's unique local prefix (RFC 4193, 3.2): fd, and 40 bits of a hash of its secret.
 
@@ -87,7 +95,9 @@ def _choose(
     lengths = [max(length, pool.prefixlen) for pool in pools]
     counts = [1 << (size - pool.prefixlen) for pool, size in zip(pools, lengths, strict=True)]
     if not pools:
-        raise Unavailable(f"no subnet: {key} is empty", f"pass --subnet, or set {key} in the configuration")
+        raise PoolExhausted(
+            key, f"no subnet: {key} is empty", f"pass --subnet, or set {key} in the configuration"
+        )
     total = sum(counts)
     draw = int.from_bytes(hashlib.blake2b(network_id, digest_size=8, person=b"meshd pool").digest(), "big")
     halves = ((0, (total + 1) // 2), ((total + 1) // 2, total // 2))
@@ -103,7 +113,8 @@ def _choose(
                 return candidate
             step = min(left, count - at, max(1, -(-(end - first) >> bits)))
             at, seen = (at + step) % count, seen + step
-    raise Unavailable(
+    raise PoolExhausted(
+        key,
         f"no subnet is free: all {total} prefixes in {key} ({', '.join(map(str, pools))}) overlap "
         "networks or routes",
         f"pass --subnet, remove networks, or extend {key} in the configuration",

@@ -102,7 +102,7 @@ def test_status_counts_each_thing_in_its_own_field():
         one.lag.note(one.now(), lag_s)
     found = shown(status_of(one))
     assert found == found | {
-        "cluster": {"id": one.cluster_id.hex(), "alive": 4, "suspect": 0, "failed": 2, "left": 1}, "ready": False, "health": ["full"],
+        "cluster": {"id": one.cluster_id.hex(), "alive": 4, "suspect": 0, "failed": 2, "left": 1}, "ready": False, "health": ["full"], "join_refusal": None,
         "kernel": {"in_sync": False, "missing": 1, "stale": 2}, "loop": {"lag_ms": 1.5, "lag_worst_ms": 250},
         "encryption": "kernel", "endpoints": 1,
     }  # fmt: skip

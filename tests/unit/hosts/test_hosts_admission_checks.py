@@ -40,6 +40,23 @@ def test_a_refusal_is_explained_until_a_member_is_heard(tmp_path, answer, words,
     assert said(host) == ""
 
 
+@pytest.mark.parametrize(
+    ("answer", "by_member", "cause"),
+    [
+        (Answer.EXPIRED, False, "token"),
+        (Answer.EXPELLED, False, "token"),
+        (None, True, "operator"),
+        (Answer.EXPELLED, True, None),
+    ],
+)
+def test_join_is_told_the_cause_of_a_refusal(tmp_path, answer, by_member, cause):
+    host, other = keyed(tmp_path, 2)
+    host.node.ring_talk.refusal = Refusal(Reply(answer, other.me if by_member else b""), host.now())
+    found = admission_checks.join_refusal(host)
+    assert (found and found.cause) == cause
+    assert found is None or f"{found.error}; {found.hint}" == said(host)
+
+
 def test_a_host_whose_seeds_never_answer_says_so_and_the_first_host_does_not(tmp_path):
     (host,) = keyed(tmp_path, 1)
     host.node.use_seeds([Address("192.0.2.9", 7947)])

@@ -511,6 +511,12 @@ def test_join_fails_where_its_invitation_is_refused(daemon, meshctl, health, sai
     assert (result.exit_code, result.stderr.splitlines()[:1]) == (len(said), said)
 
 
+def test_join_reports_a_refused_token_whatever_its_wording(daemon, meshctl):
+    status = {"health": [], "join_refusal": {"cause": "token", "error": "too late", "hint": "get another"}}
+    daemon.answers |= {"GET /v1/members": (200, [ME, OTHER]), "GET /v1/status": (200, status)}
+    assert meshctl("join", encode(INVITED)).stderr == "error: too late\nhint: get another\n"
+
+
 def test_join_does_not_wait_for_a_daemon_that_refuses(daemon, meshctl):
     daemon.answers["GET /v1/members"] = (403, {"error": "not for you"})
     assert meshctl("join", encode(CARRIED)).stderr == "error: not for you\n"
