@@ -262,9 +262,9 @@ scans all of it for expired elements. So a multiple of 65,536 costs nothing unti
 """
 
 
-def expiry(timeout_s: int) -> list[str]:
+def expiry(timeout_s: int, *, is_map: bool) -> list[str]:
     """Return the nft options of a set whose elements expire. Long timeouts need no scan every second."""
-    interval_s = min(timeout_s // 30, 60)
+    interval_s = 0 if is_map else min(timeout_s // 30, 60)  # nft 1.0.6 has no gc-interval for maps
     return [f"timeout {timeout_s}s", *([f"gc-interval {interval_s}s"] if interval_s > 1 else ())]
 
 
@@ -290,7 +290,7 @@ def _options(spec: SetSpec) -> Iterable[str]:
     if spec.counted:
         yield "counter"
     if spec.timeout_s:
-        yield from expiry(spec.timeout_s)
+        yield from expiry(spec.timeout_s, is_map=bool(spec.data))
     if spec.initial:
         yield f"elements = {{ {', '.join(spec.initial)} }}"
 

@@ -81,5 +81,5 @@ def render(text: str, said: dict[str, str], **more: object) -> str:
 
 def learned_set(name: str, key: str, timeout_s: int, size: int, kind: str = "set") -> str:
     """Declare a set that only the rules use, and whose elements a new table does not take over."""
-    lines = (key, f"size {size}", "flags dynamic,timeout", *expiry(timeout_s))
+    lines = (key, f"size {size}", "flags dynamic,timeout", *expiry(timeout_s, is_map=kind == "map"))
     return f"\n\t{kind} m_{name} {{\n" + "".join(f"\t\t{line}\n" for line in lines) + "\t}\n"
