@@ -74,14 +74,19 @@ async def _resolve_trace_ends(call: Call) -> trace.Ends:
 
 async def _trace(call: Call, body: trace.TraceRequest) -> Verdict:
     """Diagnose the path from an endpoint to another endpoint, a service or an address."""
+    return await diagnose(call.cluster, body)
+
+
+async def diagnose(cluster: Cluster, body: trace.TraceRequest) -> Verdict:
+    """Run a trace."""
     if body.lookup is not None:
-        diagnose = forwarder.diagnose if forwarder.is_local(body.target) else lookup.diagnose
-        return await diagnose(call.cluster, body, body.lookup)
-    if (outside := await clients.ends(call.cluster, body.source, body.target)) is not None:
-        return await clients.diagnose(call.cluster, body, outside)
-    verdict = await paused.review(call.cluster, body, await policy.diagnose(call.cluster, body))
-    verdict = await services.warn_if_remote(call.cluster, body, verdict)
-    return await clients.qualify(call.cluster, body, verdict)
+        explain = forwarder.diagnose if forwarder.is_local(body.target) else lookup.diagnose
+        return await explain(cluster, body, body.lookup)
+    if (outside := await clients.ends(cluster, body.source, body.target)) is not None:
+        return await clients.diagnose(cluster, body, outside)
+    verdict = await paused.review(cluster, body, await policy.diagnose(cluster, body))
+    verdict = await services.warn_if_remote(cluster, body, verdict)
+    return await clients.qualify(cluster, body, verdict)
 
 
 async def _ping(call: Call, body: trace.PingRequest) -> Verdict:

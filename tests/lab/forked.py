@@ -101,6 +101,7 @@ def start_daemon(server, keeper, host_dir, config, log, mounts, manager):
             raise Failed(f"the daemon's mounts could not be set up: {daemon.tail(log)}")
         argv = ["meshd", "--config", str(config)]
         environment |= {**manager.environment, "LISTEN_FDNAMES": ":".join(manager.sockets)}
+        environment |= {name: os.environ[name] for name in ["MESHD_RECORD_TO"] if name in os.environ}
         sockets = manager.sockets.values()
         return server.fork(argv, environment, output, output, beside=holder.pid, uid=LAB_UID, sockets=sockets)
 

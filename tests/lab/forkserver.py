@@ -66,6 +66,9 @@ def load_meshd():
     sys.modules["rich"] = None  # hidden from the daemon, see meshctl/lab/daemon.py
     for module in ("meshd.daemon", *DAEMON_IMPORTS_LATE):
         importlib.import_module(module)
+    if os.environ.get("MESHD_RECORD") == "1":
+        sys.path.append(str(Path(__file__).parents[2]))
+        importlib.import_module("tests.recorded.recorder").install()
     return importlib.import_module("meshd.__main__").main
 
 

@@ -1,0 +1,118 @@
+"""Runs in a lab's daemon, and appends the evidence and the verdict of each trace and ping to a file.
+
+A recording has only the diagnosis's inputs, in formats that releases must keep anyway: the API request, the
+stored records, and the other hosts' answers. So it stays valid when the diagnosis is restructured.
+forkserver.py calls ``install``, and replay.py reads the result.
+"""
+
+import os
+from contextvars import ContextVar
+
+import msgspec
+
+from meshd.diagnose import relay, routes, trace
+from meshd.dns import outage
+from meshd.dns.server import ALARM, Resolver
+from meshd.errors import MeshdError
+from meshd.hosts import queries
+from meshd.model import Kind
+from meshd.monitor.prober import Prober
+from meshd.services.table import ServiceTable
+from meshd.wire.items import encode_item
+
+VARIABLE = "MESHD_RECORD_TO"
+KINDS = (
+    Kind.MEMBER, Kind.HOST, Kind.FORGOTTEN, Kind.NETWORK, Kind.GRANT, Kind.ENDPOINT, Kind.SERVICE, Kind.RULE,
+    Kind.ISOLATION, Kind.LOCAL_NETWORK, Kind.LOCAL_ENDPOINT, Kind.ATTACHMENT, Kind.LOCAL_SERVICE, Kind.LOCAL_RULE,
+    Kind.LOCAL_ISOLATION,
+)  # fmt: skip
+
+_current = ContextVar("recording", default=None)
+
+
+def path_key(query, hosts, asked):
+    """Identify a query about a path, without the fields that differ between two runs of one trace."""
+    question = next(iter(asked.values()), None) if isinstance(asked, dict) else asked
+    if question is None:
+        return ""
+    ends = " ".join(end.ip or end.host[:8] for end in question.ends)
+    at = ",".join(host[:8] for host in hosts)
+    return (
+        f"{query.name} {at} {ends} {question.port} {question.network[:8]} {'traced' * bool(question.watch)}"
+    )
+
+
+def query_key(query, host, request):
+    return f"{query.name} {host.hex()[:8]} {msgspec.json.encode(request).decode()}"
+
+
+def install():
+    routes.diagnose, trace.ping = _recorded("trace", routes.diagnose), _recorded("ping", trace.ping)
+    ask_hosts, ask, any_answers = relay.Hosts.ask, queries.ask, outage.any_answers
+
+    async def recorded_ask_hosts(hosts, query, asked, **options):
+        answers = await ask_hosts(hosts, query, asked, **options)
+        outcome = {"silent": hosts.silent, "through": [*hosts.through], "lost": hosts.connections_lost}
+        _note(path_key(query, hosts._hosts, asked), {"answers": answers, **outcome})
+        return answers
+
+    async def recorded_ask(cluster, host, query, request):
+        if query.name.startswith("path-"):
+            return await ask(cluster, host, query, request)
+        try:
+            answer = await ask(cluster, host, query, request)
+        except MeshdError as error:
+            _note(query_key(query, host, request), {"error": error.what})
+            raise
+        _note(query_key(query, host, request), {"answer": answer})
+        return answer
+
+    async def recorded_any_answers(servers):
+        answers = await any_answers(servers)
+        _note("resolvers answer", answers)
+        return answers
+
+    relay.Hosts.ask, queries.ask, outage.any_answers = recorded_ask_hosts, recorded_ask, recorded_any_answers
+
+
+def _note(key, outcome):
+    if (recording := _current.get()) is not None:
+        recording["asked"].setdefault(key, []).append(msgspec.to_builtins(outcome))
+
+
+def _recorded(command, diagnose):
+    async def recorded(cluster, request):
+        recording = {"command": command, "request": request, **_state(cluster), "asked": {}}
+        token = _current.set(recording)
+        try:
+            verdict = await diagnose(cluster, request)
+        finally:
+            _current.reset(token)
+        with open(os.environ[VARIABLE], "ab", buffering=0) as file:  # noqa: ASYNC230
+            file.write(msgspec.json.encode(recording | {"verdict": verdict}) + b"\n")
+        return verdict
+
+    return recorded
+
+
+def _state(cluster):
+    """Return the daemon's records, and the state that it derives from something other than records."""
+    resolver, reach = cluster.part(Resolver), cluster.part(ServiceTable)._reach
+    return {
+        "me": cluster.me.hex(),
+        "records": [encode_item(item).hex() for item in cluster.store.everything() if item.kind in KINDS],
+        "vtep": cluster._own_vtep.hex(),
+        "vxlan_port": cluster.settings.vxlan.port,
+        "failed": [host.hex() for host in reach.failed],
+        "broken": [(host.hex(), encrypted) for host, encrypted in reach.broken],
+        "silent": {id_.hex(): silence.name for id_, silence in reach.silent.items()},
+        "outages": [
+            (each.source.hex(), each.target.hex(), each.encrypted) for each in cluster.part(Prober).outages()
+        ],
+        "redirected": [*resolver.redirected],
+        "upstream": [*resolver._upstream],
+        "own_resolvers": [*resolver._resolvers.own],
+        "name_alarms": [
+            (each.summary, each.hint, each.remedy) for each in cluster.alarms.active() if each.kind is ALARM
+        ],
+    }
