@@ -34,7 +34,7 @@ class Parser(argparse.ArgumentParser):
 
 def main(argv: list[str] | None = None) -> int:
     """Parse the command line, read the configuration, run the daemon."""
-    parser = Parser(prog="meshd", description="container network daemon; see meshctl for the rest")
+    parser = Parser(prog="meshd", description="container network daemon; manage it with meshctl")
     parser.add_argument("--config", default=DEFAULT_CONFIG, metavar="FILE", help=f"default: {DEFAULT_CONFIG}")
     parser.add_argument(
         "--check",

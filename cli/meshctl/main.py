@@ -20,7 +20,7 @@ GC_THRESHOLD = 1_000_000
 
 COMMANDS: dict[str, tuple[str, str]] = {
     "install": ("setup.install", "Install the systemd units for a meshd installed with pip."),
-    "uninstall": ("setup.uninstall", "Remove the files that install wrote."),
+    "uninstall": ("setup.uninstall", "Remove the files that `meshctl install` wrote."),
     "init": ("setup.join", "Create a cluster, with this host as its first member."),
     "token": ("commands.token", "Create, list and revoke join tokens."),
     "join": ("setup.join", "Join this host to a cluster."),

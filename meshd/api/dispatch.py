@@ -55,11 +55,11 @@ class Api:
         peer = request.peer
         if not self.access.may_read(peer):
             raise Forbidden(
-                f"uid {peer.uid} may not use this socket", "become root, or a member of group meshd"
+                f"uid {peer.uid} may not use this socket", "run it as root or as a member of the group meshd"
             )
         if route.needs_root and not self.access.may_change(peer):
-            what = "see this: it is a secret" if route.method == "GET" else "change anything"
-            raise Forbidden(f"uid {peer.uid} may look, but not {what}", "become root")
+            what = "read this secret" if route.method == "GET" else "make changes"
+            raise Forbidden(f"uid {peer.uid} has read-only access and may not {what}", "run it as root")
 
 
 class _Named(msgspec.Struct):
@@ -109,7 +109,7 @@ def find_route(method: str, path: str) -> tuple[Route, str]:
                 return route, unquote(segments[-1]) if route.variable else ""
             allowed += ["GET", "HEAD"] if route.method == "GET" else [route.method]
     if allowed:
-        raise WrongMethod(f"{method} is not possible here", tuple(allowed))
+        raise WrongMethod(f"method {method} is not allowed for this path", tuple(allowed))
     raise NotFound(
         f"no such path: {path[:QUOTED_MAX_CHARS]}", "the paths are /healthz, /metrics and those under /v1"
     )

@@ -117,7 +117,8 @@ class Connection:
             return None
         if not self.server.admits(self.peer):
             raise Forbidden(
-                f"uid {self.peer.uid} may not use this socket", "become root, or a member of group meshd"
+                f"uid {self.peer.uid} may not use this socket",
+                "run it as root or as a member of the group meshd",
             )
         names = [name for name, _ in head.headers]
         if b"content-length" in names and b"transfer-encoding" in names:

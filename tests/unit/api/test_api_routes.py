@@ -68,7 +68,7 @@ async def test_who_may_call_what(route):
         assert (status == 403) is not allowed, who
         if not allowed:
             assert document["code"] == "forbidden"
-            assert ("it is a secret" in document["error"]) == (reads and route.path == "/v1/token")
+            assert ("read this secret" in document["error"]) == (reads and route.path == "/v1/token")
             (line,) = site.log.lines
             assert (line["uid"], line["pid"], line["result"]) == (peer.uid, peer.pid, "forbidden")
 

@@ -239,7 +239,7 @@ async def test_a_test_needs_known_ends_on_one_network(site):
     with pytest.raises(NotFound, match="no endpoint or service bd"):
         await site.judge("web", "bd", "1")
     await site.run("web", network="red")
-    with pytest.raises(Conflict, match="not clear"):
+    with pytest.raises(Conflict, match="cannot tell which network"):
         await site.judge("outside", "web", "1")
     assert (await site.ok("GET", "policy/test?from=outside&to=web&network=red"))["network"] == "red"
 
