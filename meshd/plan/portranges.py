@@ -83,6 +83,14 @@ class PortRange(NamedTuple):
             return range(0)
         return range(max(self.port, other.port), min(self.ports.stop, other.ports.stop))
 
+    def common(self, other: "PortRange") -> "PortRange | None":
+        """Return the ports and addresses that both ranges lead to the same targets, if there are any."""
+        shared = self.shared(other)
+        if not shared or self.target_of(shared[0]) != other.target_of(shared[0]):
+            return None
+        where = other.where if self.has_addresses_of(other) else self.where
+        return PortRange(shared[0], self.target_of(shared[0]), self.protocol, len(shared), where)
+
     def covers(self, other: "PortRange") -> bool:
         """Return whether this range has all ports and addresses of ``other``."""
         return len(self.shared(other)) == other.size and self.has_addresses_of(other)

@@ -19,6 +19,7 @@ from meshd.networks import adopted
 from meshd.networks.ensure import create_once
 from meshd.networks.removal import remove_network
 from meshd.networks.update import update_network
+from meshd.plan import portranges
 from meshd.policy.apply.order import Step, order
 from meshd.policy.apply.plan import Target
 from meshd.policy.apply.survey import Plan
@@ -27,7 +28,7 @@ from meshd.policy.editor import Editor
 from meshd.policy.propagation import RECORDS_AT_ONCE, Rollout
 from meshd.runtime.cluster import Cluster
 from meshd.services import manage
-from meshd.services.spec import ServiceRequest, ServiceUpdate, Settings
+from meshd.services.spec import PORTS_MAX, ServiceRequest, ServiceUpdate, Settings
 from meshd.services.table import service_id
 
 
@@ -128,12 +129,10 @@ class _Run:
 
 
 def _narrowed(services: Mapping[str, Settings], others: Mapping[str, Settings]) -> dict[str, Settings]:
-    """Copy ``services``, keeping a published port only if the same service in ``others`` publishes it too."""
-    return {
-        name: settings._replace(
-            published=tuple(
-                port for port in settings.published if name in others and port in others[name].published
-            )
-        )
-        for name, settings in services.items()
-    }
+    """Copy ``services``, keeping only the ports and addresses that ``others`` publishes for them too."""
+    found = {}
+    for name, settings in services.items():
+        theirs = portranges.readable(others[name].published if name in others else ())
+        both = (own.common(other) for own in portranges.readable(settings.published) for other in theirs)
+        found[name] = settings._replace(published=tuple(map(str, filter(None, both)))[:PORTS_MAX])
+    return found

@@ -282,6 +282,32 @@ async def test_every_write_keeps_shared_flows_and_exposes_no_backend(site, monke
     assert not changes(await site.apply(second, prune=True))
 
 
+@pytest.mark.parametrize(
+    ("old", "new", "kept"),
+    [
+        ("9000-9009", "9005-9019", ["9005-9009:9005-9009/tcp"]),
+        ("9000", "10.0.0.0/24:9000:9000", ["10.0.0.0/24:9000:9000/tcp"]),
+        ("10.0.0.7:9000-9009", "10.0.0.0/24:9009-9019", ["10.0.0.7:9009:9009/tcp"]),
+        ("10.0.0.7:9000", "10.0.0.8:9000", []),
+        ("9000-9009", "9000-9009:9001-9010", []),
+    ],
+)
+async def test_ports_that_stay_published_are_open_during_the_change(site, monkeypatch, old, new, kept):
+    text = BLUE + "service.a = {ports='9000-9019', publish='%s'}"
+    await site.apply(text % old)
+    committed, seen = site.world.committed, []
+
+    async def note(source, items):
+        await committed(source, items)
+        seen.extend([*each.published] for each in site.world.hosts[1].part(ServiceTable).values())
+
+    monkeypatch.setattr(site.world, "committed", note)
+    await site.apply(text % new)
+    assert seen[0] == kept
+    assert all(each in (kept, seen[-1]) for each in seen)
+    assert not changes(await site.apply(text % new))
+
+
 @pytest.mark.parametrize("writes", range(8))
 async def test_an_interrupted_apply_says_so_and_a_second_run_finishes_it(site, monkeypatch, writes):
     await site.shop()

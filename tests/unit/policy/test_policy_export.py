@@ -50,6 +50,24 @@ async def test_unusual_policies_services_and_names_survive_an_export():
     await round_trip(site)
 
 
+async def test_every_setting_of_a_service_survives_an_export():
+    site = PolicySite()
+    await site.apply("[network.blue]\nipv6 = true")
+    settings = {
+        "ports": ["80:8000/tcp", "1000-1099:2000-2099/udp"],
+        "published": ["10.0.0.0/24:80:80/tcp", "3000-3099:1000-1099/udp", "[::]:81:80/tcp", "[fd00::7]:80:80/tcp"],
+        "check": "https:8443:/up host=a.example:8443 timeout=2.5s interval=60s failures=3 successes=4",
+        "affinity": True,
+        "spread": True,
+    }  # fmt: skip
+    await site.ok("POST", "services", {"network": "blue", "name": "web", **settings})
+    await round_trip(site)
+    fresh = PolicySite()
+    await fresh.apply(await site.export())
+    (copy,) = await fresh.ok("GET", "services")
+    assert {key: copy[key] for key in settings} == settings
+
+
 async def test_the_longest_policy_of_a_network_fits_into_a_file():
     site, label = await PolicySite().shop(), "a=".ljust(SELECTOR_MAX_CHARS, "x")
     await site.allow("a", "b")
