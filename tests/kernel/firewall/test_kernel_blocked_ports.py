@@ -70,6 +70,23 @@ def test_a_port_is_blocked_only_if_no_client_can_pass(host, flow, hook, cases):
         assert len(alarms(host, flow)) == is_blocked, rules
 
 
+@pytest.mark.parametrize(
+    ("ports", "is_blocked"),
+    [
+        ("--dports 22,443", True),
+        ("--dports 22,81:90", True),
+        ("! --dports 22,80", True),
+        ("--dports 22,80", False),
+        ("--dports 70:90,443", False),
+        ("--sports 22,443", False),
+    ],
+)
+def test_a_list_of_other_ports_does_not_hide_a_drop(host, ports, is_blocked):
+    host.run("iptables-nft", *f"-A FORWARD -p tcp -m multiport {ports} -j ACCEPT".split())
+    host.run("iptables-nft", "-A", "FORWARD", "-j", "DROP")
+    assert len(alarms(host, PUBLISHED)) == is_blocked
+
+
 def test_the_remedy_opens_the_containers_ports_on_the_addresses_that_are_published(host):
     load(host, "forward", 'iifname "eth0" drop')
     assert not alarms(host, PUBLISHED._replace(within=ip_network("127.0.0.1")))
