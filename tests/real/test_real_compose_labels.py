@@ -142,6 +142,36 @@ def test_the_service_follows_the_compose_file(pair):
     until("the service is removed", lambda: not service(here) and not service(there))
 
 
+def test_the_label_sets_addresses_ranges_spreading_affinity_and_checks(pair):
+    def get(engine, port, times=1):
+        url = f"{engine.host.address}:{port}"
+        fetch = f"for i in $(seq {times}); do curl -sm 2 {url} || echo none; done"
+        return set(engine.host.run("sh", "-c", fetch).stdout.split())
+
+    def relabel(options):
+        for project in projects:
+            project.up(f"79-80/tcp publish={here.host.address}:8079-8080:79-80 {options}")
+        until("the service follows", lambda: all(options in service(each)["label"] for each in pair))
+
+    def states():
+        return [each["state"] for each in service(here)["backends"]]
+
+    here, there = pair
+    projects = [Project(here, "shop").up(PUBLIC), Project(there, "blog").up(PUBLIC)]
+    until("both replicas serve", lambda: answers(here) == {"shop"} and answers(there) == {"blog"})
+    relabel("check=http:80:/ check-host=shop.example check-timeout=5s check-interval=0.2s spread")
+    until("the port spreads", lambda: get(here, 8080, 30) == {"shop", "blog"})
+    assert get(there, 8080) == {"none"}
+
+    relabel("check=tcp:80 check-failures=3 check-successes=2 affinity spread")
+    until("both are ready", lambda: states() == ["ready"] * 2)
+    assert get(here, 8080, 30) in ({"shop"}, {"blog"})
+
+    relabel("check=https:80:/")
+    until("the plain servers fail the check", lambda: states() == ["unhealthy"] * 2)
+    until("the port refuses", lambda: get(here, 8080) == {"none"})
+
+
 def test_restarting_the_only_replica_on_a_network_with_a_policy_keeps_the_service(pair):
     """There, meshd reads the labels before the container runs, and applies the service label later."""
     here, _ = pair

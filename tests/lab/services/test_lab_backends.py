@@ -12,9 +12,10 @@ import pytest
 from meshctl.lab import wires
 from meshctl.lab.host import SETTLE_S, wait_for
 from tests.lab.labtools import long_except, lose_state
+from tests.support.certificates import expired_certificate
 from tests.support.lab_services import site_in
 from tests.support.published import server_in
-from tests.support.sockets import socket_in
+from tests.support.sockets import ask, socket_in
 
 SERVER = """
 import http.server, socket, time
@@ -36,6 +37,25 @@ print("ready", flush=True)
 server.serve_forever()
 """
 """Answers with its name. GET /503 makes /ready fail, and GET /200 repairs it. SIGTERM ends it at once."""
+
+TLS_SERVER = """
+import http.server, socket, ssl
+class Handler(http.server.BaseHTTPRequestHandler):
+    def do_GET(self):
+        self.send_response(200 if self.headers["Host"] == "shop.example" else 400)
+        self.end_headers()
+        self.wfile.write(b"secure")
+    def log_message(self, *_):
+        pass
+class Server(http.server.socketserver.ThreadingTCPServer):
+    address_family, daemon_threads = socket.AF_INET6, True
+server, context = Server(("::", 8000), Handler), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+context.load_cert_chain("CERTIFICATE")
+server.socket = context.wrap_socket(server.socket, server_side=True, do_handshake_on_connect=False)
+print("ready", flush=True)
+server.serve_forever()
+"""
+"""Serves HTTPS, and refuses every host name but shop.example."""
 
 LOAD = """
 import collections, http.client, json, select, sys, threading, time
@@ -155,6 +175,31 @@ def test_the_check_options_are_set_and_changed_one_by_one(lab3, overlay, site, b
     ):
         assert first.json("service", "update", service["id"], *flags.split())["check"] == check
     wait_states(first, service, **{web.name: "ready"})
+
+
+@pytest.mark.long
+def test_an_isolated_https_backend_is_used_once_the_check_names_its_host(
+    lab3, overlay, attach, site, tmp_path
+):
+    first, second, _ = lab3.hosts
+    caller, web = attach(first, overlay), attach(second, overlay, "--label", "app=web")
+    with server_in(web.ns, TLS_SERVER.replace("CERTIFICATE", str(expired_certificate(tmp_path)))):
+        service = site.create(overlay, check="https:/up timeout=5s interval=0.2s successes=3")
+        first.json("policy", "isolate", overlay, "--select", "app=web", "--ingress", "--egress")
+        first.json("policy", "allow", overlay, "--from", caller.name, "--to", "web")
+        wait_for(
+            "the reason", SETTLE_S, lambda: "status 400" in first.meshctl("trace", caller.name, "web").stdout
+        )
+        assert {ask(caller.ns, ip, 80) for ip in service["ips"]} == {"ConnectionRefusedError"}
+        first.json("service", "update", service["id"], "--check-host", "shop.example")
+        wait_states(first, service, **{web.name: "ready"})
+        for ip in (service["ips"][0], f"[{service['ips'][1]}]"):
+            wait_for(
+                "the family to pass",
+                SETTLE_S,
+                lambda ip=ip: ask(caller.ns, ip.strip("[]"), 80) != "ConnectionRefusedError",
+            )
+            assert curl(caller, "-k", "-H", "Host: shop.example", f"https://{ip}:80/") == ["secure"]
 
 
 @pytest.mark.parametrize("flags", ["--ipv6", "--internal"])

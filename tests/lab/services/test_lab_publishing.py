@@ -6,9 +6,10 @@ import pytest
 
 from meshctl.lab import wires
 from meshctl.lab.host import wait_for
+from tests.lab import wireguard
 from tests.lab.labtools import released_package
 from tests.support.lab_services import PROTOCOLS, PUBLISHED, SPREAD_S, br_netfilter_modes, site_in
-from tests.support.sockets import Server, ask, connect, exchange
+from tests.support.sockets import SILENCE_S, Server, ask, connect, exchange
 
 pytestmark = pytest.mark.long
 
@@ -159,10 +160,86 @@ def test_callers_keep_their_backend_on_every_host_until_it_is_out(lab3, site, ov
     wait_for("the hosts to agree", SPREAD_S, lambda: {*backends(three, CLIENTS)} == {new.name})
 
 
+POLICY = """version = 1
+[network.{network}]
+ipv6 = true
+{setting}
+isolate = {{ select = "app=web", ingress = true, egress = true }}
+allow = [
+  {{ from = "{lan[0]}", to = "web", ports = ["1000", "1000/udp"] }},
+  {{ from = "{lan[1]}", to = "app=web", ports = ["8000", "8000/udp"] }},
+  {{ from = "role=friend", to = "web", ports = ["1000", "1000/udp"] }},
+]
+[network.{network}.service.web]
+select = "app=web"
+ports = ["1000-1001:8000-8001", "1000-1001:8000-8001/udp"]
+publish = {published}
+{option} = true
+"""
+
+
+KINDS = {"": (), "encrypted": ("--opt=encrypted",), "host_access": ("--host-access",)}
+
+
+@pytest.fixture
+def tunnels(lab3, kind):
+    with wireguard.on_hosts(*lab3.hosts if kind == "encrypted" else ()):
+        yield
+
+
+@pytest.mark.parametrize(("kind", "option"), [("", "affinity"), *((kind, "spread") for kind in KINDS)])
+def test_a_policy_judges_the_callers_of_applied_ranges_on_an_address(
+    lab3, tunnels, site, new_network, attach, stack, kind, option
+):
+    def reached(ns, ip, port, protocol, times=1, **options):
+        return {who(ns, ip, port, protocol, **options) for _ in range(times)}
+
+    one, two, three = lab3.hosts
+    network = new_network("--ipv6", *KINDS[kind])
+    backends = [site.backend(host, network) for host in (one, two)]
+    for each in backends:
+        stack.enter_context(closing(Server(each.ns, "forbidden", 8001)))
+    friend, stranger = attach(one, network, "--label", "role=friend"), attach(one, network)
+    entries = [*addresses(one), *addresses(three)]
+    published = [f"{each}/{p}" for each in on(entries, "21000-21001:1000-1001") for p in PROTOCOLS]
+    lan = [wires.address(wires.GATEWAY_NUMBER, version) for version in (4, 6)]
+    file = lab3.dir / "mesh.toml"
+    file.write_text(
+        POLICY.format(
+            network=network, setting=kind and f"{kind} = true", lan=lan, published=published, option=option
+        )
+    )
+    stack.callback(one.meshctl, "service", "rm", f"{network}/web")
+    one.json("apply", "-f", str(file))
+    service = site.spread(one.get("services", "web"))
+    file.write_text(three.meshctl("export").stdout)
+    assert two.json("apply", "--prune", "-f", str(file))["changes"] == []
+
+    add_addresses(stack, lab3.lan, "lo", CLIENTS[:1])
+    names, silent = {each.name for each in backends}, {"seconds": SILENCE_S}
+    ways = [(ns, ip, 21000) for ip in entries for ns in (lab3.lan, friend.ns)[: 1 + (ip in addresses(one))]]
+    ways += [(friend.ns, ip, 1000) for ip in service["ips"]]
+    wait_for("the ports to open", SPREAD_S, lambda: all(who(*way, seconds=1) in names for way in ways))
+    for _ in br_netfilter_modes(lab3):
+        for protocol in PROTOCOLS:
+            for ns, ip, port in ways:
+                found = reached(ns, ip, port, protocol, 30)
+                assert found == names if option == "spread" else found < names, (ns, ip, protocol)
+                assert reached(ns, ip, port + 1, protocol, **silent) == {"TimeoutError"}, (ns, ip, protocol)
+            denied = [(stranger.ns, ip, 21000, None) for ip in addresses(one)]
+            denied += [(stranger.ns, ip, 1000, None) for ip in service["ips"]]
+            denied += [(lab3.lan, ip, 21000, (CLIENTS[0], 0)) for ip in entries[::2]]
+            for ns, ip, port, source in denied:
+                assert reached(ns, ip, port, protocol, source=source, **silent) == {"TimeoutError"}, (ns, ip)
+        assert {who(lab3.lan, ip, 21000) for ip in addresses(two)} == {REFUSED}
+
+
 def test_a_host_that_is_rolled_back_leaves_a_port_with_an_address_closed(lab3, site, overlay):
     one, two, three = lab3.hosts
     backend, own = site.backend(two, overlay), addresses(two)[0]
     published = [f"{addresses(one)[0]}:8080:80", f"{own}:8080:80", "8081:80"]
+    bound = dict(enumerate(("192.0.2.0/24", f"[{addresses(two)[1]}]", "127.0.0.1", "0.0.0.0"), start=8082))
+    published += [f"{where}:{port}:80" for port, where in bound.items()]
     service = site.create(overlay, published=published, spread=True)
     wait_until_open(lab3.lan, own, 8080, backend.name)
     with released_package(lab3, "a8b0113") as released:
@@ -171,9 +248,8 @@ def test_a_host_that_is_rolled_back_leaves_a_port_with_an_address_closed(lab3, s
             two.start(released)
             two.wait_in_sync()
             wait_until_open(lab3.lan, own, 8080, REFUSED)
-            assert {
-                who(ns, ip, 8080) for ns, ip in ((two.ns, "127.0.0.1"), (lab3.lan, addresses(two)[1]))
-            } == {REFUSED}
+            ways = [(two.ns, "127.0.0.1"), *((lab3.lan, ip) for ip in addresses(two))]
+            assert {who(ns, ip, port) for ns, ip in ways for port in (8080, *bound)} == {REFUSED}
             assert who(lab3.lan, own, 8081) == who(lab3.lan, addresses(one)[0], 8080) == backend.name
             assert two.meshctl("service", "update", "web", "--affinity").returncode == 1
             widen = ("service", "update", "web", "--publish", "192.0.2.0/24:8080:80")

@@ -2,19 +2,16 @@
 
 import ssl
 from contextlib import asynccontextmanager
-from datetime import UTC, datetime
 from ipaddress import ip_address
 
 import pytest
 import trio
-from cryptography import x509
-from cryptography.hazmat.primitives.asymmetric import ed25519
-from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
 from meshd.model import Endpoint, Network, Subnet
 from meshd.plan.names import NAME_SERVERS
 from meshd.services import probe
 from meshd.services.checkspec import Check
+from tests.support.certificates import expired_certificate
 
 LOOPBACK = probe.Route("127.0.0.1", "127.0.0.1", "lo")
 
@@ -72,13 +69,8 @@ async def test_a_silent_server_passes_a_tcp_check_but_not_an_http_check():
 @pytest.fixture
 def certified(tmp_path):
     """A server's TLS context with an expired, self-signed certificate, and the names that clients ask for."""
-    key, name = ed25519.Ed25519PrivateKey.generate(), x509.Name.from_rfc4514_string("CN=other.example")
-    past = datetime(2020, 1, 1, tzinfo=UTC)
-    certificate = x509.CertificateBuilder(name, name, key.public_key(), 1, past, past).sign(key, None)
-    secret = key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
-    (tmp_path / "server.pem").write_bytes(secret + certificate.public_bytes(Encoding.PEM))
     context, names = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), []
-    context.load_cert_chain(tmp_path / "server.pem")
+    context.load_cert_chain(expired_certificate(tmp_path))
     context.sni_callback = lambda _socket, name, _context: names.append(name)
     return context, names
 
