@@ -197,9 +197,9 @@ class Namespace:
         """
         bridgerules.ensure(self._netlink, bridges, ours)
 
-    def route_back(self, marks: Mapping[str, int], ours: Set[str]) -> None:
+    def route_back(self, marks: Mapping[str, int], ours: Set[str], mask: int) -> None:
         """Route packets with each bridge's mark into that bridge. The rest of ``ours`` lose that route."""
-        returnroutes.ensure(self._netlink, marks, ours)
+        returnroutes.ensure(self._netlink, marks, ours, mask)
 
     def forget_connections(self, changed: FlowChanges) -> None:
         """Delete the conntrack entries that ``changed`` has made stale."""

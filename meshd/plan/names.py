@@ -48,6 +48,10 @@ RETURN_MARK, RETURN_MASK = 0x0800_0000, 0x0800_FFFF
 The low 16 bits stand for the network. The mask ignores the bits that other programs usually add.
 """
 
+ACCESS_MARKS, ACCESS_BITS = range(0x8000_0000, 0x9000_0000, 0x0100_0000), 0x8F00_0000
+"""The packet marks that stand for a --host-access network's bridge (services/ports/hostaccess.py)."""
+ACCESS_MASK = ACCESS_BITS | 0x1FFF  # tells these marks from other programs', but ignores kube-proxy's bits
+
 FORWARDED_QUERY = "0:35"
 """The packet priority that labels a DNS query which a container forwards for another machine. The name server
 knows its clients by source address, so such a query is not redirected to it. A packet mark could collide with

@@ -150,7 +150,9 @@ class DataPlane:
             if marks:
                 await cluster.reconciler.settled()  # the routes need the bridges
             ours = {*map(names.bridge, cluster.networks), *(self._routed_back or ())}
-            await cluster.reconciler.in_kernel_thread(cluster.kernel.route_back, marks, ours)
+            await cluster.reconciler.in_kernel_thread(
+                cluster.kernel.route_back, marks, ours, names.RETURN_MASK
+            )
             self._routed_back = marks
 
     async def _check_ports(self) -> None:

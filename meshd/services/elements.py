@@ -135,15 +135,15 @@ def of_local(rules: Ruleset, network: NetworkId, endpoint: Endpoint) -> Elements
     return found
 
 
-def zones(hosts: Iterable[HostId]) -> dict[HostId, int]:
-    """Give each host a conntrack zone. The zone is derived from the host's id, so it survives a restart."""
-    owners: dict[int, HostId] = {}
-    for host in sorted(hosts)[: len(ZONES)]:
-        at = int.from_bytes(host[-4:], "big")
-        while ZONES[at % len(ZONES)] in owners:
+def zones(ids: Iterable[bytes], numbers: range = ZONES) -> dict[bytes, int]:
+    """Give each host or network one of ``numbers``. It is derived from the id, so it survives a restart."""
+    owners: dict[int, bytes] = {}
+    for id_ in sorted(ids)[: len(numbers)]:
+        at = int.from_bytes(id_[-4:], "big")
+        while numbers[at % len(numbers)] in owners:
             at += 1
-        owners[ZONES[at % len(ZONES)]] = host
-    return {host: zone for zone, host in owners.items()}
+        owners[numbers[at % len(numbers)]] = id_
+    return {id_: number for number, id_ in owners.items()}
 
 
 def of_entry_hosts(rules: Ruleset, published: Ruleset, hosts: Iterable[HostId]) -> tuple[Elements, Elements]:

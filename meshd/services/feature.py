@@ -190,7 +190,8 @@ class ServicesFeature(Feature):
             },
             tasks=[checker.run, monitor.run],
             jobs=[Job(declared.apply, every_s=DECLARED_AGAIN_S), Job(projects.review), Job(ports.check)],
-            rulesets=ports.tables.rulesets,
+            on_leave=[ports.host_access.withdraw],
+            rulesets=ports.rulesets,
             queries=[
                 drain.DRAIN.answered_by(partial(drain.answer_drain, cluster)),
                 drain.CONNECTIONS.answered_by(partial(drain.answer_connections, cluster)),

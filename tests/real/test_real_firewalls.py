@@ -18,6 +18,7 @@ from meshctl.lab.cluster import Lab
 from meshctl.lab.files import ROOT as LABS
 from meshctl.lab.host import Host
 from tests.lab.labtools import Attached, no_ping_is_lost
+from tests.support.lab_services import set_br_netfilter
 from tests.support.published import BOTH, LAN_V4, LAN_V6, SERVER, V4, V6, asked, server_in
 from tests.support.uplinks import CLIENT, SECOND, second_uplink
 
@@ -39,7 +40,12 @@ class Site(NamedTuple):
 
 
 @pytest.fixture
-def site(tmp_path: Path) -> Iterator[Site]:
+def network_flags() -> tuple[str, ...]:
+    return ()
+
+
+@pytest.fixture
+def site(tmp_path: Path, network_flags: tuple[str, ...]) -> Iterator[Site]:
     """Two hosts with a container each. The first has both firewalls, switched off, and Debian 13's nft."""
     root = base("firewalld", "ufw", release="trixie")
     lab = Lab.up(2, tmp_path / "lab")
@@ -58,7 +64,7 @@ def site(tmp_path: Path) -> Iterator[Site]:
         host.stop()
         host.configure(feeds={"prometheus": True})
         host.start()
-        host.json("network", "create", "blue", "--ipv6")
+        host.json("network", "create", "blue", "--ipv6", *network_flags)
         publish = ("--publish", "8080:80", "--publish", "8080:80/udp")
         web, db = attach(lab, host, "web", *publish), attach(lab, lab.hosts[1], "db")
         with server_in(lab.lan, SERVER), server_in(web.ns, SERVER):
@@ -294,6 +300,47 @@ def test_published_ports_behind_the_strict_settings_of_firewalld(site: Site) -> 
 
 
 @pytest.mark.remedy("port-blocked")
+@pytest.mark.parametrize("network_flags", [("--host-access",)])
+def test_a_network_with_host_access_behind_the_reverse_path_filter_of_firewalld(site: Site) -> None:
+    def host_gets_in() -> bool:
+        return ":" in asked(site.host.ns, ("tcp", site.web.v6, 80), seconds=0.5)[0]
+
+    set_br_netfilter(site.lab, False)
+    start_firewalld(site, "firewall-cmd --permanent --zone=trusted --add-interface=mo+")
+    with services(site) as far:
+        all_ports_work(site, far)
+        assert all(gets_out(site))
+        assert host_gets_in()
+
+        configure_firewalld(site, "IPv6_rpfilter", "strict-forward")
+        assert ("tcp", V6, 8080) in unanswered(site, far)
+        follow_advice_about(site, "firewalld (IPv6_rpfilter) blocks containers' packets from network blue")
+        all_ports_work(site, far)
+
+        set_br_netfilter(site.lab, True)
+        assert not host_gets_in()
+        follow_advice_about(site, "(IPv6_rpfilter) blocks this host's own packets into network blue")
+        all_ports_work(site, far)
+        assert host_gets_in()
+
+
+@pytest.mark.remedy("port-blocked")
+def test_published_ports_behind_a_firewalld_policy_that_denies_outgoing_traffic(site: Site) -> None:
+    policy = "firewall-cmd --permanent --policy=out"
+    start_firewalld(
+        site,
+        "firewall-cmd --permanent --zone=trusted --add-interface=mo+",
+        f"firewall-cmd --permanent --new-policy=out; {policy} --add-ingress-zone=HOST",
+        f"{policy} --add-egress-zone=ANY",
+        f"{policy} --set-target=REJECT; {policy} --add-protocol=ipv6-icmp",
+        f"{policy} --add-port=7947/tcp --add-port=7947/udp --add-port=4789/udp",
+    )
+    with services(site) as far:
+        follow_advice_about(site, "firewalld blocks the clients that other hosts forward to service web")
+        all_ports_work(site, far)
+
+
+@pytest.mark.remedy("port-blocked")
 def test_published_ports_behind_ufw_that_denies_everything_by_default(site: Site) -> None:
     defaults = "ufw default deny outgoing; ufw default deny routed"
     site.system.sh(
@@ -309,4 +356,10 @@ def test_published_ports_behind_ufw_that_denies_everything_by_default(site: Site
         site.system.sh("ufw route deny to any port 80")
         assert ("tcp", V4, 8082) in unanswered(site, far)
         follow_advice_about(site, "ufw blocks published port 8080/tcp of endpoint web")
+        all_ports_work(site, far)
+
+        site.host.configure(firewall={"open_forward": False})
+        site.host.json("reload")
+        site.system.sh("ufw allow in on mo+ to 169.254.53.53; ufw allow in on mo+ to fd53::53")
+        follow_advice_about(site, "ufw blocks the clients that other hosts forward to service web")
         all_ports_work(site, far)

@@ -86,7 +86,7 @@ class FakeKernel:
     def route_within(self, bridges, ours):
         pass
 
-    def route_back(self, marks, ours):
+    def route_back(self, marks, ours, mask):
         pass
 
     def forget_connections(self, changed):

@@ -1,6 +1,7 @@
 """Detects br_netfilter, the kernel module that passes bridged packets through conntrack and NAT."""
 
 import os
+from pathlib import Path
 
 SYSCTL = "/proc/sys/net/bridge/bridge-nf-call-iptables"
 
@@ -12,3 +13,11 @@ def is_loaded() -> bool:
     each bridge can enable filtering for itself.
     """
     return os.path.exists(SYSCTL)
+
+
+def is_on(version: int) -> bool:
+    """Return whether all bridges pass the packets of an IP version through netfilter."""
+    try:
+        return int(Path(SYSCTL if version == 4 else SYSCTL.replace("iptables", "ip6tables")).read_text()) != 0
+    except OSError:
+        return False

@@ -1,6 +1,7 @@
-"""The routing rules and routes that lead back to clients that other hosts forward (services/returnpath.py).
+"""The routing rules and routes that reverse-path filters need to accept marked packets from a bridge.
 
 Each bridge has the rule ``fwmark MARK lookup MARK``, and that table holds only ``default dev BRIDGE``.
+services/returnpath.py and services/ports/hostaccess.py set the marks.
 """
 
 import errno
@@ -11,7 +12,6 @@ from meshd.config import ROUTE_PROTOCOL
 from meshd.kernel import failures, interfaces
 from meshd.kernel.netlink import frames, netlink
 from meshd.kernel.rows import hostroutes, rules
-from meshd.plan.names import RETURN_MARK, RETURN_MASK
 
 FRA_FWMARK, FRA_FWMASK = 10, 16
 
@@ -21,11 +21,11 @@ _IGNORED = (errno.EEXIST, errno.ENOENT, errno.ESRCH, errno.EAFNOSUPPORT, errno.E
 _NOT_YET = (errno.ENODEV, errno.ENETDOWN)  # the bridge is being recreated, so the next call adds the route
 
 
-def ensure(link: netlink.Netlink, marks: Mapping[str, int], ours: Set[str]) -> None:
+def ensure(link: netlink.Netlink, marks: Mapping[str, int], ours: Set[str], mask: int) -> None:
     """Add the rules and routes of the bridges in ``marks``, and delete outdated ones. Raises KernelError.
 
     ``ours`` names this cluster's bridges. A table that leads to any other bridge is kept, because it belongs
-    to another cluster on this host.
+    to another cluster on this host. Only the rules with the mark mask ``mask`` are read and written.
     """
     wanted = {
         (family, mark): index
@@ -33,34 +33,37 @@ def ensure(link: netlink.Netlink, marks: Mapping[str, int], ours: Set[str]) -> N
         if (index := link.index_of(bridge))
         for family in _ADDRESS_BYTES
     }
-    found, requests = _read(link), []
+    found, requests = _read(link, mask), []
     for place, index in wanted.items():
         if found.get(place) != index:
             requests.append(_route(hostroutes.RTM_NEWROUTE, frames.CREATE | frames.REPLACE, *place, index))
         if place not in found:
-            requests.append(_rule(rules.RTM_NEWRULE, *place))
+            requests.append(_rule(rules.RTM_NEWRULE, *place, mask))
     for place in found.keys() - wanted.keys():
         index = found[place]
         if not index or interfaces.names().get(index) in ours:
-            requests += [_rule(rules.RTM_DELRULE, *place), _route(hostroutes.RTM_DELROUTE, 0, *place, index)]
-    failures.check("route back to forwarded clients", link.transact(requests), (*_IGNORED, *_NOT_YET))
+            requests += [
+                _rule(rules.RTM_DELRULE, *place, mask),
+                _route(hostroutes.RTM_DELROUTE, 0, *place, index),
+            ]
+    failures.check("routes for reverse-path filters", link.transact(requests), (*_IGNORED, *_NOT_YET))
 
 
-def _read(link: netlink.Netlink) -> dict[tuple[int, int], int]:
+def _read(link: netlink.Netlink, wanted_mask: int) -> dict[tuple[int, int], int]:
     """Map each rule's family and mark to the ifindex that its table leads to, or to 0 if that is empty."""
     found = {}
     for (family, *_), rule in list(rules.read(link)):
         mark, mask, table = (
             frames.number(rule.get(key)) for key in (FRA_FWMARK, FRA_FWMASK, rules.FRA_TABLE)
         )
-        if mask == RETURN_MASK and mark & RETURN_MARK and table == mark:
+        if mask == wanted_mask and table == mark:
             routes = hostroutes.read(link, family, table)
             found[family, mark] = next((index for route in routes for index in route.devices), 0)
     return found
 
 
-def _rule(kind: int, family: int, mark: int) -> bytes:
-    match = frames.u32(FRA_FWMARK, mark) + frames.u32(FRA_FWMASK, RETURN_MASK) + rules.AS_KERNEL
+def _rule(kind: int, family: int, mark: int, mask: int) -> bytes:
+    match = frames.u32(FRA_FWMARK, mark) + frames.u32(FRA_FWMASK, mask) + rules.AS_KERNEL
     return rules.request(kind, family, rules.PRIORITY, mark, match)
 
 

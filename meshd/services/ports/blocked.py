@@ -15,12 +15,20 @@ from meshd.plan import names
 from meshd.plan.host import refusals, remedies, verdicts
 from meshd.plan.objects import Chain
 from meshd.services.ports import flows
-from meshd.services.ports.flows import Flow, Probe
+from meshd.services.ports.flows import Flow, Probe, Way
 
 BLOCKED = AlarmKind("port-blocked", check="other firewalls")
 COMMANDS_MAX = 8  # if more are needed, the alarm shows the next ones once these have been run
 
 _IPTABLES = {"ip": "iptables", "ip6": "ip6tables"}
+_RPFILTER = "firewalld (IPv6_rpfilter)"
+_SET_RPFILTER = {  # from the strictest value to the loosest
+    value: shell.command(
+        "sed", "-i", f"s/^IPv6_rpfilter=.*/IPv6_rpfilter={value}/", "/etc/firewalld/firewalld.conf"
+    )
+    for value in ("strict", "loose", "no")
+}
+_HOST_ACCESS = {Way.SENT: "loose", Way.FROM_HOST: "no"}  # the IPv6_rpfilter that each of these flows needs
 
 
 class _Block(NamedTuple):
@@ -46,7 +54,9 @@ def alarms(
 def _alarm(firewall: str, blocks: Sequence[_Block]) -> Alarm:
     first, *others = dict.fromkeys(block.traffic for block in blocks)
     commands = [*dict.fromkeys(command for block in blocks for command in block.commands)][:COMMANDS_MAX]
-    if blocks[0].firewall.startswith(remedies.FIREWALLD):
+    if firewall == _RPFILTER:  # one setting must suit all flows
+        commands = [max(commands, key=[*_SET_RPFILTER.values()].index)]
+    if firewall.startswith(remedies.FIREWALLD):
         commands.append(remedies.RELOAD_FIREWALLD)
     more = f", and {len(others)} more" if others else ""
     summary = f"{firewall} blocks {first}{more}"
@@ -81,6 +91,8 @@ def _by_rules(
                     )
                     if not (probe.uplink and early):
                         yield _reverse_path(flow, probe, chain)
+                elif flow.way in _HOST_ACCESS:
+                    continue
                 elif chain.table == remedies.FIREWALLD and remedies.is_strict_forwarding(rule):
                     allow = remedies.allow_translated(flows.span(flow.ports, "-"), flow.protocol)
                     yield _Block("firewalld (StrictForwardPorts)", flow.text, [allow])
@@ -91,9 +103,10 @@ def _by_rules(
 def _reverse_path(flow: Flow, probe: Probe, chain: Chain) -> _Block:
     traffic = f"{flow.text} on {probe.uplink}" if probe.uplink else flow.text
     if chain.table == remedies.FIREWALLD:
-        strict = "sed -i s/^IPv6_rpfilter=.*/IPv6_rpfilter=strict/ /etc/firewalld/firewalld.conf"
-        return _Block("firewalld (IPv6_rpfilter)", traffic, [shell.command(*strict.split())])
-    if probe.uplink:
+        return _Block(_RPFILTER, traffic, [_SET_RPFILTER[_HOST_ACCESS.get(flow.way, "strict")]])
+    if flow.way in _HOST_ACCESS:
+        command = _accept(chain, ["-i", flow.bridge], f'iifname "{flow.bridge}"')
+    elif probe.uplink:
         listed = ["-i", probe.uplink, "-m", "conntrack", "--ctstate", "DNAT"]
         command = _accept(chain, listed, f'iifname "{probe.uplink}" ct status dnat')
     else:

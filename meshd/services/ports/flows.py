@@ -21,6 +21,9 @@ class Way(Enum):
     CALLED = "containers' connections to port {port} of {owner}"
     FORWARDED = "the clients that other hosts forward to {owner}"
     CHECKED = "the health checks of {owner}"
+    # These two concern only networks with host access, and only reverse-path rules (hostaccess.py).
+    SENT = "containers' packets from {owner}"
+    FROM_HOST = "this host's own packets into {owner}"
 
 
 class Flow(NamedTuple):
@@ -34,6 +37,7 @@ class Flow(NamedTuple):
     ports: range = range(0)  # the ports that the client calls
     target: int = 0  # the first port in the container, or 0 if that is unknown
     within: Prefix | None = None  # the host addresses that a published port is limited to
+    marked: bool = False  # for Way.SENT: the packets have their bridge's mark in the prerouting hook
 
     @property
     def text(self) -> str:
@@ -97,11 +101,22 @@ def probes(flow: Flow, uplinks: Sequence[Uplink]) -> Iterator[Probe]:
             yield Probe("output", [{**packet, **to_client, "ct state": "untracked"}])
         case Way.CHECKED:
             yield Probe("output", [request])
+        case Way.SENT:
+            for hook, marked in (("prerouting", flow.marked), ("forward", False)):
+                yield Probe(hook, [_arriving(_anywhere(packet), flow.bridge, strict=False, marked=marked)])
+        case Way.FROM_HOST:  # even a loose check fails, because the source is one of the host's addresses
+            own = {**packet, "ct state": "untracked", "fib saddr": False, "fib saddr . mark": False}
+            for hook in ("prerouting", "forward"):
+                yield Probe(hook, [_arriving(own, flow.bridge, strict=False, marked=False)])
 
 
 def sees_container_address(flow: Flow, priority: int) -> bool:
     """Return whether a prerouting chain sees a second uplink's requests with the container's address."""
     return priority > DSTNAT and (flow.version, priority) != (6, FIREWALLD_PREROUTING)
+
+
+def _anywhere(packet: Packet) -> Packet:
+    return {field: value for field, value in packet.items() if field != "meta oifname"}
 
 
 def _arriving(packet: Packet, device: str, *, strict: bool = True, marked: bool = True) -> Packet:

@@ -13,6 +13,7 @@ from meshd.runtime.cluster import Cluster
 from meshd.services.elements import family
 from meshd.services.ports import blocked
 from meshd.services.ports.flows import Flow, Way
+from meshd.services.ports.hostaccess import HostAccess
 from meshd.services.ports.rules import Tables
 from meshd.services.spec import check_port
 from meshd.services.table import ServiceId, ServiceTable
@@ -28,6 +29,8 @@ class PortWatch:
         self._cluster = cluster
         self._services = services
         self.tables = Tables()
+        self.host_access = HostAccess(cluster)
+        self.rulesets = (*self.tables.rulesets, self.host_access.ruleset)
         self._publishing: dict[EndpointId, Endpoint] = {}  # this host's endpoints with published ports
         self._suspected: set[str] = set()  # the firewalls that blocked a port at the previous check
         self._inputs: object = None  # what the alarms in ``_found`` were computed from
@@ -37,6 +40,8 @@ class PortWatch:
     def endpoint_changed(self, change: Change) -> None:
         """Follow an endpoint's record."""
         id_, endpoint = change.key.id, self._cluster.endpoints.get(change.key.id)
+        if endpoint is not None and endpoint.host == self._cluster.me:
+            self.host_access.endpoint_changed()
         if endpoint is not None and endpoint.published and endpoint.host == self._cluster.me:
             self._publishing[id_] = endpoint
             self.tables.put(id_, endpoint.network, published=True)
@@ -55,6 +60,7 @@ class PortWatch:
         A firewall must block a port at two checks in a row, because meshd may be about to restore its accept
         rules after a reload.
         """
+        await self.host_access.check()
         cluster, wanted = self._cluster, list(itertools.islice(self._flows(), FLOWS_MAX))
         found = await cluster.reconciler.in_kernel_thread(self._examine, wanted) if wanted else []
         firewalls = {alarm.subject for alarm in found}
@@ -79,6 +85,7 @@ class PortWatch:
         return self._found
 
     def _flows(self) -> Iterator[Flow]:
+        yield from self.host_access.flows()
         for endpoint in self._publishing.values():
             yield from _of_endpoint(endpoint)
         cluster = self._cluster

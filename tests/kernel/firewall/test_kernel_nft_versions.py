@@ -18,6 +18,7 @@ from meshd.plan.firewall import render
 from meshd.plan.rulesets import Ruleset
 from meshd.policy import chains
 from meshd.services import rules
+from meshd.services.ports import hostaccess
 from meshd.services.ports.rules import Tables
 from tests.support import nfts
 
@@ -31,6 +32,7 @@ RULESETS = (
     frames.ruleset(),
     Guard(999),
     *Tables().rulesets,
+    hostaccess.ruleset(),
     clamp.ruleset(),
 )
 RELEASES = (nfts.INSTALLED, *nfts.NEWER)

@@ -5,6 +5,9 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
+from meshd.kernel.namespace import Namespace
 from meshd.model import ID_BYTES
 from meshd.plan import names
 
@@ -70,8 +73,10 @@ def test_a_purge_removes_the_output_rules_and_routing_rules_of_services(netns):
     }; }"""
     netns.run("nft", "-f", "-", input=rules)
     ours = f"{names.RETURN_MARK | 10:#x}/{names.RETURN_MASK:#x} lookup {names.RETURN_MARK | 10}"
+    access = (f"{mark:#x}/{names.ACCESS_MASK:#x} lookup {mark}" for mark in names.ACCESS_MARKS)
+    routing_rules = [*(f"{each} protocol kernel" for each in (ours, *access)), "0x7 lookup 7"]
     for family in ("-4", "-6"):
-        for rule in (f"{ours} protocol kernel", "0x7 lookup 7"):
+        for rule in routing_rules:
             netns.run("ip", family, *f"rule add priority 53 fwmark {rule}".split())
     netns.run("sh", "-e", str(SCRIPT))
     left = netns.run("nft", "list", "ruleset").stdout
@@ -79,6 +84,26 @@ def test_a_purge_removes_the_output_rules_and_routing_rules_of_services(netns):
     for family in ("-4", "-6"):
         left = netns.run("ip", family, "rule").stdout
         assert (left.count("fwmark"), "fwmark 0x7 " in left) == (1, True)
+
+
+@pytest.mark.parametrize("program", ["iptables-nft", "ip6tables-nft"])
+def test_a_purge_removes_the_rules_that_went_through_iptables_restore(netns, program):
+    def listed():
+        return netns.run(program, "-S").stdout
+
+    netns.run("ip", "link", "add", "modem0", "type", "bridge")
+    netns.run(program, "-A", "OUTPUT", "-o", "mo+", "-m", "comment", "--comment", "my services", "-j", "DROP")
+    for chain in ("INPUT", "FORWARD", "OUTPUT"):
+        netns.run(program, "-P", chain, "DROP")
+    before = listed()
+    with netns.call(Namespace) as kernel:
+        for hook in ("input", "forward", "output"):
+            netns.call(lambda hook=hook: kernel.openings.ensure(hook, wanted=True))
+    netns.run("sh", "-ec", f'saved=$({program}-save); echo "$saved" | {program}-restore')
+    assert listed().count('"meshd: services"') == 3
+    assert "meshd: services" not in netns.run("nft", "list", "ruleset").stdout
+    netns.run("sh", "-e", str(SCRIPT))
+    assert listed() == before
 
 
 MOUNTED = """

@@ -11,7 +11,8 @@ import pytest
 
 from meshctl.lab import wires
 from meshctl.lab.host import wait_for
-from tests.support.lab_services import PROTOCOLS, PUBLISHED, br_netfilter_modes, site_in
+from tests.lab import wireguard
+from tests.support.lab_services import PROTOCOLS, PUBLISHED, br_netfilter_modes, set_br_netfilter, site_in
 from tests.support.sockets import ANSWER_S, SILENCE_S, ask, connect, socket_in
 from tests.support.uplinks import CLIENT, SECOND, second_uplink, sh
 
@@ -22,6 +23,7 @@ FIRST = [wires.address(1, version) for version in (4, 6)]
 LAN = [wires.address(wires.GATEWAY_NUMBER, version) for version in (4, 6)]
 KINDS = {"overlay": (), "host access": ("--host-access",)}
 DISCOVERY = "icmpv6 type { nd-neighbor-solicit, nd-neighbor-advert } accept"
+IPTABLES = ("iptables-nft", "ip6tables-nft")
 
 
 @pytest.fixture
@@ -43,7 +45,17 @@ def undo(lab2):
         yield stack
     for host in lab2.hosts:
         sh(host.ns, "nft 'add table inet site; delete table inet site'")
+        sh(
+            host.ns,
+            "; ".join(f"{program} -t {table} -F" for program in IPTABLES for table in ("raw", "mangle")),
+        )
         wait_for("the alarms to end", NOTICED_S, lambda host=host: not blocked(host))
+
+
+@pytest.fixture
+def tunnels(lab2, case):
+    with wireguard.on_hosts(*lab2.hosts if case == "encrypted" else ()):
+        yield
 
 
 def publish(lab, site, network, **settings):
@@ -104,13 +116,83 @@ def test_a_port_on_the_second_uplinks_address_answers_only_there(lab2, site, new
     assert set(answers(wires.lan_namespace(lab2.id), FIRST)) == {"ConnectionRefusedError"}
 
 
-@pytest.mark.parametrize("hook", ["prerouting", "forward"])
-def test_a_strict_reverse_path_filter_passes_forwarded_clients(lab2, site, new_network, undo, hook):
-    backend = publish(lab2, site, new_network("--ipv6"))
-    for host in lab2.hosts:
-        firewall(host, hook, f"{DISCOVERY}; fib saddr . mark . iif oif missing drop")
+def filter_reverse_paths(lab, place):
+    """Add a strict rule that uses the mark: to an nft chain on a hook, or to a table of iptables."""
+    for host in lab.hosts:
+        if place in ("prerouting", "forward"):
+            firewall(host, place, f"{DISCOVERY}; fib saddr . mark . iif oif missing drop")
+            continue
+        sh(host.ns, f"ip6tables-nft -t {place} -A PREROUTING -p icmpv6 --icmpv6-type 135 -j ACCEPT")
+        for program in IPTABLES:
+            sh(host.ns, f"{program} -t {place} -A PREROUTING -m rpfilter --validmark --invert -j DROP")
+
+
+@pytest.mark.parametrize(
+    ("kind", "place"),
+    [("overlay", "forward"), *((kind, place) for kind in KINDS for place in ("prerouting", "raw", "mangle"))],
+)
+def test_a_strict_reverse_path_filter_passes_published_ports(lab2, site, new_network, undo, kind, place):
+    network, lan = new_network("--ipv6", *KINDS[kind]), wires.lan_namespace(lab2.id)
+    backend = publish(lab2, site, network)
+    filter_reverse_paths(lab2, place)
     for _ in br_netfilter_modes(lab2):
-        expect(backend, wires.lan_namespace(lab2.id), FIRST, LAN)
+        expect(backend, lan, FIRST, LAN)
+        expect(backend, lan, [wires.address(2, version) for version in (4, 6)], LAN)
+
+
+def test_host_access_marks_packets_only_while_a_filter_needs_it(lab2, site, new_network, attach, undo):
+    def marks():
+        shown = host.run("sh", "-c", "ip rule; ip -6 rule; nft list tables").stdout
+        return shown.count("/0x8f001fff"), "meshd_access" in shown
+
+    host, network = lab2.hosts[1], new_network("--ipv6", "--host-access")
+    set_br_netfilter(lab2, False)
+    backend = site.backend(host, network)
+    caller = attach(lab2.hosts[0], network)
+    service = site.create(network)
+    host.json("policy", "isolate", network, "--select", "app=web", "--ingress", "--egress")
+    host.json("policy", "allow", network, "--from", caller.name, "--to", "app=web")
+    assert marks() == (0, False)
+    filter_reverse_paths(lab2, "prerouting")
+    wait_for("the marks", NOTICED_S, lambda: marks() == (2, True))
+    firewall(host, "forward", "meta mark & 0x8f000000 != 0 drop")
+    host.stop()
+    host.start()
+    assert marks() == (2, True)
+    for ip, own in zip(service["ips"], caller.ips, strict=True):
+        wait_for(
+            "an answer",
+            NOTICED_S,
+            lambda ip=ip, own=own: ask(caller.ns, ip, 80, seconds=1) == (backend.name, own),
+        )
+    assert not blocked(host)
+    sh(host.ns, "nft delete table inet site")
+    wait_for("the marks to end", NOTICED_S, lambda: marks() == (0, False))
+
+
+@pytest.mark.remedy("port-blocked")
+@pytest.mark.parametrize("case", ["encrypted", "forward hook", "without the mark", "br_netfilter"])
+def test_a_reverse_path_filter_that_breaks_host_access_is_reported(
+    lab2, tunnels, site, new_network, undo, case
+):
+    def host_gets_in():
+        return [ask(host.ns, ip, 8000, seconds=1)[0] == backend.name for ip in backend.ips]
+
+    host, encrypted = lab2.hosts[1], ["--opt=encrypted"] * (case == "encrypted")
+    set_br_netfilter(lab2, case == "br_netfilter")
+    network = new_network("--ipv6", "--host-access", *encrypted)
+    backend = publish(lab2, site, network)
+    keys = "saddr . iif" if case == "without the mark" else "saddr . mark . iif"
+    hook = "forward" if case == "forward hook" else "prerouting"
+    firewall(host, hook, f"{DISCOVERY}; fib {keys} oif missing drop")
+    if case == "br_netfilter":
+        assert host_gets_in() == [False, False]
+        follow_advice(host, f"this host's own packets into network {network}")
+    else:
+        assert set(answers(wires.lan_namespace(lab2.id), FIRST, seconds=SILENCE_S)) == {"TimeoutError"}
+        follow_advice(host, f"my_{hook} blocks containers' packets from network {network}")
+    expect(backend, wires.lan_namespace(lab2.id), FIRST, LAN)
+    assert host_gets_in() == [True, True]
 
 
 def test_the_routes_back_to_clients_are_restored_and_end_with_the_published_port(lab2, site, new_network):
@@ -133,6 +215,22 @@ def test_the_kernels_strict_filter_on_a_second_uplink_is_reported(lab2, site, ne
     sh(lab2.hosts[0].ns, "sysctl -qw net.ipv4.conf.eth1.rp_filter=0")
     assert ask(far, SECOND[0], 8080, seconds=SILENCE_S) == "TimeoutError"
     follow_advice(lab2.hosts[0], "(rp_filter) blocks published port 8080/tcp of service web on eth1")
+    expect(backend, far, SECOND, CLIENT)
+
+
+@pytest.mark.remedy("port-blocked")
+def test_the_operators_own_rules_are_reported(lab2, site, new_network, far, undo):
+    entry, private = lab2.hosts
+    backend = publish(lab2, site, new_network("--ipv6"))
+    firewall(entry, "prerouting", f"{DISCOVERY}; fib saddr . iif oif missing drop", priority=0)
+    firewall(entry, "forward", "udp dport 8000 drop")
+    firewall(private, "output", 'oifname "mo*" meta l4proto tcp drop')
+    sh(private.ns, "ip6tables-nft -t raw -A PREROUTING -p tcp -m rpfilter --invert -j DROP")
+    assert set(answers(far, SECOND, seconds=SILENCE_S)) == {"TimeoutError"}
+    follow_advice(entry, "my_forward blocks published port 8080/udp of service web", "my_prerouting blocks")
+    follow_advice(
+        private, "ip6 raw PREROUTING blocks the clients that other hosts forward", "my_output blocks"
+    )
     expect(backend, far, SECOND, CLIENT)
 
 

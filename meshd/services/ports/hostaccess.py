@@ -1,0 +1,149 @@
+"""Lets the packets of a --host-access network pass another firewall's strict reverse-path rule.
+
+Containers' packets arrive on the network's bridge, but the host's route to them uses its own device on that
+network. A strict rule, such as firewalld's default for IPv6, would drop them all. So they carry a mark while
+they pass the prerouting hook, and a routing rule sends lookups with that mark to the bridge, as for forwarded
+clients (services/returnpath.py). The mark is cleared before the packet itself is routed.
+
+Only two kinds of packets are marked: those from the network's own subnets, and untracked ones. The host has
+routed the latter into the bridge itself, and br_netfilter shows them to the firewall a second time.
+
+Other programs' rules can see the mark, so a host sets it only while it has a rule that needs it. No mark
+helps where the kernel finds the source in the routing table ``local``: on an encrypted network, and for the
+host's own address under br_netfilter. blocked.py reports those cases.
+"""
+
+from collections.abc import Iterator
+
+import trio
+
+from meshd.kernel.firewall import foreign
+from meshd.kernel.host import brnetfilter
+from meshd.model import NetworkId
+from meshd.plan import barrier, names
+from meshd.plan.elements import Elements, SetSpec
+from meshd.plan.host import verdicts
+from meshd.plan.names import ACCESS_BITS, ACCESS_MARKS
+from meshd.plan.rulesets import Ruleset
+from meshd.runtime.cluster import Cluster
+from meshd.services.elements import family, zones
+from meshd.services.ports.flows import Flow, Way
+from meshd.state.networks.encrypted import is_encrypted
+from meshd.state.networks.kubernetes import is_kubernetes
+
+_SETS = {
+    "bridges": SetSpec("inet", ("ifname",)),
+    "ways": SetSpec("inet", ("ifname", "fib saddr oifname")),  # (bridge, the host's device) of each network
+    "marks": SetSpec("inet", ("ifname", "mark"), ("mark",)),  # adds a bridge's bits to a mark
+}
+_CHAINS = f"""\
+	chain m_before {{
+		type filter hook prerouting priority raw - 2; policy accept;
+		iifname @m_bridges goto m_mark
+	}}
+
+	chain m_mark {{
+		ct state untracked meta mark set iifname . meta mark map @m_marks accept
+		iifname . fib saddr oifname @m_ways meta mark set iifname . meta mark map @m_marks
+	}}
+
+	chain m_after {{
+		type filter hook prerouting priority 199; policy accept;
+		meta mark & {ACCESS_MARKS[0]:#x} != 0 iifname @m_bridges \
+meta mark set meta mark & {0xFFFF_FFFF ^ ACCESS_BITS:#x}
+	}}
+"""
+
+
+def ruleset() -> Ruleset:
+    """Create the table ``inet meshd_access``. After a restart, it stays until the first check."""
+    return Ruleset("access", _SETS, {"inet": _CHAINS}, from_records=False)
+
+
+class HostAccess:
+    """Keeps the marks and routing rules of the overlays on which this host has an endpoint of its own."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self._cluster = cluster
+        self.ruleset = ruleset()
+        self._needed = False  # whether another firewall has a strict reverse-path rule that uses the mark
+        self._marks: dict[NetworkId, int] = {}
+        self._updating = trio.Lock()
+
+    def endpoint_changed(self) -> None:
+        """Mark a new network's packets without waiting for the next check."""
+        if self._needed and self._wanted() != self._marks:
+            self._cluster.background(self._update)
+
+    async def check(self) -> None:
+        """Follow changes to the other firewalls, and restore the routing rules. Raises KernelError."""
+        cluster = self._cluster
+        in_use = any(each.host_access and each.driver == "overlay" for each in cluster.networks.values())
+        self._needed = in_use and await cluster.reconciler.in_kernel_thread(
+            lambda: _uses_mark(cluster.kernel.openings.firewalls())
+        )
+        if self._needed or self._marks or (in_use and not self.ruleset.active):
+            await self._update()
+        else:
+            self.ruleset.put("networks", {})
+
+    async def withdraw(self) -> None:
+        """Remove the marks and routing rules. Raises KernelError."""
+        self._needed = False
+        if self._marks:
+            await self._update()
+
+    def flows(self) -> Iterator[Flow]:
+        """Yield the traffic that a reverse-path rule may drop."""
+        for id_, versions in self._networks().items():
+            network = self._cluster.networks[id_]
+            always_filtered = is_kubernetes(network) and self._cluster.bridge_netfilter
+            for version in versions:
+                flow = Flow(Way.SENT, f"network {network.name}", names.bridge(id_), version, "tcp")
+                yield flow._replace(marked=id_ in self._marks)
+                if always_filtered or brnetfilter.is_on(version):
+                    yield flow._replace(way=Way.FROM_HOST)
+
+    def _networks(self) -> dict[NetworkId, list[int]]:
+        """Map each overlay on which this host has its own endpoint to that endpoint's IP versions."""
+        cluster = self._cluster
+        own = filter(None, map(cluster.endpoints.get, sorted(cluster.attachments.hosts_own())))
+        return {
+            each.network: [*map(family, each.ips)]
+            for each in own
+            if (network := cluster.networks.get(each.network)) and network.driver == "overlay"
+        }
+
+    def _wanted(self) -> dict[NetworkId, int]:
+        plain = (id_ for id_ in self._networks() if not is_encrypted(self._cluster.networks[id_]))
+        return zones(plain, ACCESS_MARKS) if self._needed else {}
+
+    async def _update(self) -> None:
+        cluster, rules = self._cluster, self.ruleset
+        async with self._updating:
+            marks = self._wanted()
+            found: Elements = {}
+            for id_, mark in marks.items():
+                bridge = names.bridge(id_)
+                found |= {rules.key("bridges", bridge): b"", rules.key("ways", bridge, names.host(id_)): b""}
+                for before in (0, barrier.JUDGED_OUT):
+                    found[rules.key("marks", bridge, before)] = rules.value("marks", before | mark)
+            rules.put("networks", found)
+            await cluster.reconciler.settled()  # the routes need the bridges
+            routes = {names.bridge(id_): mark for id_, mark in marks.items()}
+            ours = {*map(names.bridge, (*cluster.networks, *self._marks))}
+            await cluster.reconciler.in_kernel_thread(
+                cluster.kernel.route_back, routes, ours, names.ACCESS_MASK
+            )
+            self._marks = marks
+
+
+def _uses_mark(firewalls: foreign.Firewalls) -> bool:
+    """Return whether a table on the prerouting hook has a strict reverse-path rule that uses the mark."""
+    return any(
+        verdicts.tested(part) == "fib saddr . mark . iif"
+        for table, bases in firewalls.on("prerouting").items()
+        for chain in {*table.chains, *(base["name"] for base in bases)}
+        for rule in table.rules(chain)
+        for part in verdicts.significant(rule)
+    )
