@@ -6,16 +6,19 @@ import grp
 import http.client
 import json
 import os
-import ssl
+import sys
 from collections.abc import Iterator, Mapping
 from http import HTTPStatus
 from pathlib import Path
-from typing import Any, BinaryIO, NamedTuple
+from typing import TYPE_CHECKING, Any, BinaryIO, NamedTuple
 from urllib.parse import urlsplit
 
 from meshctl.errors import Failed, reason
 from meshctl.params import Value
 from meshctl.setup import files, systemd
+
+if TYPE_CHECKING:
+    from ssl import SSLContext
 
 NAME, NAMESPACE = "meshd", "kube-system"
 GROUP = "meshd-kubernetes"  # the watcher's Unix group
@@ -101,7 +104,7 @@ def read_secret(stream: BinaryIO, server: str) -> Access:
         )
         if not (token := token.strip()) or not token.isprintable():
             raise ValueError
-        ssl.create_default_context(cadata=ca or "none")  # without cadata, it would trust the public CAs
+        _trusting(ca)
     except (ValueError, LookupError, TypeError, RecursionError, OSError):
         raise Failed(
             "the input is not a Secret in JSON with a token and a CA certificate; nothing was changed",
@@ -110,14 +113,26 @@ def read_secret(stream: BinaryIO, server: str) -> Access:
     return Access(server, ca, token)
 
 
+def _trusting(ca: str) -> "SSLContext":
+    """Return a TLS context that trusts only this CA. Raises ValueError or OSError if it is invalid."""
+    # __main__.py blocks ssl to save time, which is also why http.client has no HTTPSConnection here.
+    if sys.modules.get("ssl") is None:
+        sys.modules.pop("ssl", None)
+    import ssl
+
+    return ssl.create_default_context(cadata=ca or "none")  # without cadata, it would trust the public CAs
+
+
 def check(access: Access) -> None:
     """Make sure that the API server lets the token list all that the watcher needs. Raises Failed."""
     url = urlsplit(access.server)
-    context = ssl.create_default_context(cadata=access.ca)
+    context = _trusting(access.ca)
     for path in COLLECTIONS:
         try:
-            connection = http.client.HTTPSConnection(url.netloc, timeout=ANSWER_S, context=context)
+            connection = http.client.HTTPConnection(url.hostname or "", url.port or 443, timeout=ANSWER_S)
             with contextlib.closing(connection):
+                connection.connect()
+                connection.sock = context.wrap_socket(connection.sock, server_hostname=url.hostname)
                 headers = {"Authorization": f"Bearer {access.token}"}
                 connection.request("GET", f"{url.path}{path}?limit=1", headers=headers)
                 with connection.getresponse() as response:
