@@ -130,6 +130,7 @@ async def _serve(daemon: startup.Daemon, facts: HostFacts, passed: PassedSockets
         await _unless_disk_fails(ledger.at_start, cluster)
         await ensure_bridge(cluster)
         await _unless_disk_fails(detach.release_other_boots, cluster)
+        features.kubernetes.enforcer.at_start()
         await lan.sweep(cluster)  # delete devices left by interrupted attaches
         await ports.recover(cluster)
         binding.keep_all_aux(cluster)
@@ -137,7 +138,9 @@ async def _serve(daemon: startup.Daemon, facts: HostFacts, passed: PassedSockets
         await nursery.start(api.serve)
         if cluster.settings.metrics.listen:
             nursery.start_soon(metricsport.serve, cluster, daemon.api.metrics_page)
-        cni_server, cni = await open_cni(cluster, run_dir, passed.take("cni"), watchdog.loop("cni"))
+        cni_server, cni = await open_cni(
+            cluster, features.kubernetes.enforcer, run_dir, passed.take("cni"), watchdog.loop("cni")
+        )
         await nursery.start(cni_server.serve)
         plugin = _docker(cluster, passed, watchdog)
         if plugin is not None:

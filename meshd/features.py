@@ -13,6 +13,7 @@ from meshd.feature import Feature
 from meshd.feeds.feature import FeedsFeature
 from meshd.hosts.feature import HostsFeature
 from meshd.hosts.seeds import Seeds
+from meshd.kubernetes.feature import KubernetesFeature
 from meshd.monitor.feature import MonitorFeature
 from meshd.networks.feature import NetworksFeature
 from meshd.networks.grant_requests import GrantRequests
@@ -49,6 +50,7 @@ class Features(NamedTuple):
     services: ServicesFeature
     feeds: FeedsFeature
     policy: PolicyFeature
+    kubernetes: KubernetesFeature
     diagnose: DiagnoseFeature
     docker: DockerFeature
 
@@ -75,9 +77,10 @@ def build(cluster: Cluster, seeds: Seeds) -> Features:
     )
     feeds = FeedsFeature(cluster, services.service_table, dns.resolver)
     policy = PolicyFeature(cluster, dns.resolver, endpoints.adoption, services.data_plane)
+    kubernetes = KubernetesFeature(cluster)
     diagnose = DiagnoseFeature(cluster)
     docker = DockerFeature(cluster)
     return Features(
         events, networks, addresses, dns, endpoints, monitor, hosts, bridges, services, feeds, policy,
-        diagnose, docker,
+        kubernetes, diagnose, docker,
     )  # fmt: skip

@@ -8,7 +8,8 @@ interface in the container's namespace (adopted.py).
 
 import contextlib
 import ipaddress
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -16,7 +17,7 @@ import msgspec
 import structlog
 import trio
 
-from meshd.cni import adopted, chain, ports, records, routes
+from meshd.cni import adopted, chain, pod, ports, records, routes
 from meshd.cni import config as parse
 from meshd.cni.config import NETAVARK, AddRequest, CniRefusal, Code, Config
 from meshd.cni.keptlabels import KeptLabels
@@ -33,6 +34,7 @@ from meshd.endpoints.views import EndpointView
 from meshd.errors import BadRequest, Conflict, KernelError, MeshdError, NotFound, StateError, Unavailable
 from meshd.http.exchange import Request, Response, audit
 from meshd.kernel.devices import inside
+from meshd.kubernetes.enforcer import PodEnforcer
 from meshd.model import Attachment, EndpointId, Network, text_id, text_ip, text_mac
 from meshd.networks import networks
 from meshd.plan.source_routing import Way
@@ -54,13 +56,16 @@ CODES: tuple[tuple[type[MeshdError], Code], ...] = (
     (KernelError, Code.KERNEL),
 )
 
+Operation = Callable[[Cluster, CniCall, Config], Awaitable[bytes]]
+
 
 class Cni:
     """Answers the CNI executable. ``run_dir`` holds the DELs that were queued while the daemon was down."""
 
-    def __init__(self, cluster: Cluster, run_dir: Path, *, log: Any = None) -> None:
+    def __init__(self, cluster: Cluster, enforcer: PodEnforcer, run_dir: Path, *, log: Any = None) -> None:
         self.cluster = cluster
         self.run_dir = run_dir
+        self._operations: dict[str, Operation] = {"ADD": partial(_add, enforcer), **OPERATIONS}
         self._catching_up = trio.Lock()
         self._adding: dict[Owner, trio.CancelScope] = {}
         self.log = log if log is not None else _log
@@ -114,8 +119,8 @@ class Cni:
     async def answer(self, call: CniCall) -> bytes:
         """Run the requested operation. Raises MeshdError."""
         command = call.environment.get("CNI_COMMAND", "")
-        if (operation := OPERATIONS.get(command)) is None:
-            what = f"CNI_COMMAND: {command[:20]!r} is not one of {', '.join(OPERATIONS)}"
+        if (operation := self._operations.get(command)) is None:
+            what = f"CNI_COMMAND: {command[:20]!r} is not one of {', '.join(self._operations)}"
             raise CniRefusal(Code.ENVIRONMENT, what)
         config = parse.read_config(call.config, command)
         if command == "ADD":
@@ -212,7 +217,7 @@ async def _find_or_claim(cluster: Cluster, call: CniCall, config: Config) -> End
 
 
 # --- ADD ------------------------------------------------------------------------------------------------
-async def _add(cluster: Cluster, call: CniCall, config: Config) -> bytes:
+async def _add(enforcer: PodEnforcer, cluster: Cluster, call: CniCall, config: Config) -> bytes:
     owner = owner_of(call, config)
     netns = Netns(call.cookie, path=_netns_path(call), pid=call.pid)
     asked = parse.wish(config, parse.arguments(call.environment), owner.ifname, netns, owner.container)
@@ -252,7 +257,8 @@ async def _add(cluster: Cluster, call: CniCall, config: Config) -> bytes:
         requester=requester(cluster, asked, parse.arguments(call.environment), owner.container),
     )
     try:
-        found = await reclaim_and_retry(cluster, lambda: attach(cluster, wanted))
+        async with pod.admitted(enforcer, network, wanted, parse.arguments(call.environment)) as admitted:
+            found = await reclaim_and_retry(cluster, lambda: attach(cluster, admitted))
     except publish.PortsInUse as taken:
         if call.looks:
             return records.whose(taken.inodes)
@@ -513,4 +519,4 @@ async def _status(cluster: Cluster, _call: CniCall, config: Config) -> bytes:
     return records.done()
 
 
-OPERATIONS = {"ADD": _add, "DEL": _delete, "CHECK": _check, "GC": _collect, "STATUS": _status}
+OPERATIONS = {"DEL": _delete, "CHECK": _check, "GC": _collect, "STATUS": _status}

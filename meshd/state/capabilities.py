@@ -18,6 +18,7 @@ SUPPORTED: tuple[str, ...] = (
     "grants",  # does not rely on other hosts confirming grants (state/addresses/confirm.py)
     "health",  # runs health checks, and drains endpoints on another host's request
     "locks",  # can be the arbiter of cluster-wide locks (runtime/clusterlock.py)
+    "pod-policy",  # answers queries about Kubernetes NetworkPolicy, whether or not it enforces that
     "policy",  # enforces network policy, and withdraws policy records that an expelled host wrote
     "port-options",  # knows services' port ranges, --publish with an address, and --spread
     "rule-history",  # records which versions a live rule builds on (policy/rulehistory.py)

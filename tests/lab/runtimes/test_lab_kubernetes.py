@@ -5,107 +5,30 @@ host1 and host2 run pods. host3 runs none, like a control plane.
 
 import socket
 import subprocess
-import uuid
 from contextlib import contextmanager
-from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
 
 from meshctl.lab import wires
 from meshctl.lab.host import SETTLE_S, wait_for
-from meshctl.namespaces import netns
 from meshd.housekeeping import REST_AT_MOST_S
 from meshd.kernel.host import brnetfilter
 from meshd.plan.names import NAME_SERVERS, NAME_TABLE
 from tests.lab import dnssite
 from tests.lab.cnitools import Runtime
 from tests.lab.labtools import lose_state, released_package
+from tests.lab.podtools import NODE_PORT, PORT, add_pod, open_socket, own_ips, pod_network, settle
 
 pytestmark = pytest.mark.skipif(not brnetfilter.is_loaded(), reason="needs br_netfilter")
 
-SUBNETS = ("--subnet", "10.244.0.0/24", "--subnet", "fd00:244::/64")
-PORT, NODE_PORT = 8080, 30080
 FAMILIES = pytest.mark.parametrize("family", [0, 1], ids=["IPv4", "IPv6"])
-
-
-@dataclass
-class Pod:
-    ns: str
-    ips: list[str]
-    service_ips: list[str]
-
-
-def add_pod(lab, host, name, number, namespace="shop"):
-    """Attach a namespace with the arguments that containerd passes for kubelet."""
-    ns = lab.container(f"pod{number}")
-    args = f"IgnoreUnknown=1;K8S_POD_NAMESPACE={namespace};K8S_POD_NAME={name};K8S_POD_UID={uuid.uuid4()}"
-    result = Runtime(host, "pods").add(f"pod{number}", f"/run/netns/{ns}", args=args)
-    ips = [each["address"].partition("/")[0] for each in result["ips"]]
-    return Pod(ns, ips, [f"10.96.0.{number}", f"fd00:96::{number}"])
-
-
-def proxy_rules(pods, node_port_backend):
-    """Translate as kube-proxy does without a cluster CIDR: only hairpins and NodePorts are masqueraded."""
-    rules = []
-    for family, ip in enumerate(("ip", "ip6")):
-        for pod in pods:
-            to_service = f"{ip} daddr {pod.service_ips[family]}"
-            rules.append(f"{to_service} {ip} saddr {pod.ips[family]} meta mark set 1")
-            rules.append(f"{to_service} dnat {ip} to {pod.ips[family]}")
-        backend = node_port_backend.ips[family]
-        target = f"[{backend}]:{PORT}" if family else f"{backend}:{PORT}"
-        rules.append(
-            f"meta l4proto {{ tcp, udp }} th dport {NODE_PORT} meta mark set 1 dnat {ip} to {target}"
-        )
-    return f"""table inet proxy {{
-        chain services {{ {"; ".join(rules)}; }}
-        chain prerouting {{ type nat hook prerouting priority -100; jump services; }}
-        chain output {{ type nat hook output priority -100; jump services; }}
-        chain forward {{ type filter hook forward priority 0; ct state invalid drop; }}
-        chain snat_marked {{ type nat hook postrouting priority 100; mark 1 mark set 0 masquerade; }}
-    }}"""
-
-
-def own_ips(host, network="pods"):
-    """Return a host's own addresses on a network, if it has any."""
-    own = (each for each in host.get("endpoints", network=network) if each["name"] == host.name)
-    return [ip.partition("/")[0] for each in own for ip in each["ips"]]
-
-
-def settle(lab):
-    for host in lab.hosts:
-        wait_for(f"{host.name} has an address", SETTLE_S, lambda host=host: own_ips(host))
-    wait_for("the hosts agree", SETTLE_S, lambda: len({host.status()["digest"] for host in lab.hosts}) == 1)
-    for host in lab.hosts:
-        host.wait_in_sync()
 
 
 @pytest.fixture(scope="module")
 def pods(lab3):
     one, two, _ = lab3.hosts
-    one.json("network", "create", "pods", "--kubernetes", *SUBNETS)
-    two.wait_network("pods")
-    places = {"client": one, "near": one, "far": two}
-    made = {name: add_pod(lab3, host, name, number) for number, (name, host) in enumerate(places.items(), 1)}
-    rules = proxy_rules(made.values(), made["far"])
-    for host in lab3.hosts:
-        # The bridge must opt in to br_netfilter by itself.
-        wires.set_sysctls(
-            host.ns, {f"bridge/bridge-nf-call-{table}": "0" for table in ("iptables", "ip6tables")}
-        )
-        subprocess.run(host.argv("nft", "-f", "-"), input=rules, text=True, check=True)
-    settle(lab3)
-    return made
-
-
-def open_socket(ns, ip, kind):
-    family = socket.AF_INET6 if ":" in ip else socket.AF_INET
-    with netns.opened(f"/run/netns/{ns}") as there:
-        made = netns.inside(there.fd, there.path, lambda: socket.socket(family, kind))
-    made.settimeout(15)
-    made.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-    return made
+    return pod_network(lab3, {"client": one, "near": one, "far": two})
 
 
 def source_seen(client_ns, ip, backend, port=PORT):

@@ -17,6 +17,11 @@ from tests.support.world import World
 from tests.unit.cni.cni_calls import ROOT
 
 
+async def open_cni(*args, **more):
+    (host,) = World().hosts
+    return await server.open_cni(host, host.features.kubernetes.enforcer, *args, **more)
+
+
 @pytest.mark.parametrize("restarted", [False, True])
 async def test_socket_and_queue_are_their_owners_alone_and_a_large_request_is_answered(
     tmp_path, monkeypatch, nursery, restarted
@@ -24,7 +29,7 @@ async def test_socket_and_queue_are_their_owners_alone_and_a_large_request_is_an
     monkeypatch.chdir(tmp_path)  # a socket's path is short
     if restarted:
         (tmp_path / "cni-del").mkdir(0o700)
-    served, _ = await server.open_cni(World().hosts[0], Path())
+    served, _ = await open_cni(Path())
     await nursery.start(served.serve)
     assert [stat.S_IMODE((tmp_path / name).stat().st_mode) for name in ("cni.sock", "cni-del")] == [
         0o600,
@@ -43,7 +48,7 @@ async def test_no_socket_is_left_where_the_queue_cannot_be_made(tmp_path, monkey
     monkeypatch.chdir(tmp_path)
     (tmp_path / "cni-del").touch()
     with pytest.raises(Unavailable, match="cannot be written: File exists"):
-        await server.open_cni(World().hosts[0], Path())
+        await open_cni(Path())
     assert not (tmp_path / "cni.sock").exists()
 
 
@@ -52,7 +57,7 @@ async def test_with_a_socket_from_systemd_the_folder_is_made_and_other_users_are
 ):
     monkeypatch.setattr(server, "stand", lambda path, mode, group, passed: passed)
     monkeypatch.setattr(server, "ApiServer", lambda *parts: parts)
-    (standing, http), _ = await server.open_cni(World().hosts[0], tmp_path / "run", ["passed"])
+    (standing, http), _ = await open_cni(tmp_path / "run", ["passed"])
     assert (standing, (tmp_path / "run/cni-del").is_dir()) == (["passed"], True)
     assert [http.admits(ROOT._replace(uid=uid)) for uid in (0, os.geteuid() + 1)] == [True, False]
 
@@ -61,7 +66,7 @@ async def test_many_containers_start_at_once_and_the_watchdog_hears_of_it(
     tmp_path, monkeypatch, nursery, mock_clock
 ):
     monkeypatch.chdir(tmp_path)
-    served, _ = await server.open_cni(World().hosts[0], Path(), loop=(loop := Loop()))
+    served, _ = await open_cni(Path(), loop=(loop := Loop()))
     mock_clock.jump(7)
     await nursery.start(served.serve)
     async with AsyncExitStack() as others:

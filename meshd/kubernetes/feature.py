@@ -1,0 +1,39 @@
+"""Connects Kubernetes NetworkPolicy to the daemon."""
+
+from collections.abc import Iterator
+from functools import partial
+
+from meshd.feature import Feature
+from meshd.kubernetes import health
+from meshd.kubernetes.enforcer import PodEnforcer
+from meshd.kubernetes.routes import ROUTES
+from meshd.kubernetes.verdicts import QUERY, Verdicts
+from meshd.model import Kind
+from meshd.runtime.cluster import Cluster
+from meshd.runtime.hooks import Hooks, Job
+
+
+class KubernetesFeature(Feature):
+    """Enforces NetworkPolicy objects for this node's pods."""
+
+    routes = ROUTES
+
+    def __init__(self, cluster: Cluster) -> None:
+        self.cluster = cluster
+        self.enforcer = PodEnforcer(cluster)
+        self.verdicts = Verdicts(cluster, self.enforcer)
+
+    def hooks(self) -> Iterator[Hooks]:
+        """Follow the endpoints of pod networks, and report the state of the rules."""
+        cluster, enforcer = self.cluster, self.enforcer
+        yield Hooks(
+            rulesets=[enforcer.tables],
+            on_record={
+                Kind.ENDPOINT: lambda change: enforcer.endpoint_changed(change.key.id),
+                Kind.ATTACHMENT: lambda change: enforcer.endpoint_changed(change.key.id),
+                Kind.NETWORK: lambda change: enforcer.network_changed(change.key.id),
+            },
+            jobs=[Job(partial(health.update_alarms, cluster, enforcer))],
+            queries=[QUERY.answered_by(self.verdicts.answer)],
+            checks=[partial(health.findings, cluster, enforcer)],
+        )

@@ -1,0 +1,262 @@
+"""Says why NetworkPolicy allows or denies a flow, for `trace`, `policy test` and `policy denied`.
+
+Only a pod's own node has its rules. So each end of a flow is judged by a query to that node.
+"""
+
+import ipaddress
+from collections.abc import Iterator, Mapping, Sequence
+
+import msgspec
+import trio
+
+from meshd.errors import Unavailable
+from meshd.hosts import queries
+from meshd.kubernetes.chains import SETS, WAYS
+from meshd.kubernetes.enforcer import PodEnforcer
+from meshd.kubernetes.pods import Pods
+from meshd.kubernetes.protocol import Block
+from meshd.kubernetes.ranges import merged
+from meshd.kubernetes.rules import DIRECTIONS, EVERYTHING, Direction, Ports, spans
+from meshd.model import Endpoint, HostId, NetworkId, text_first, text_ip
+from meshd.plan.elements import Element, Usage, key_fields
+from meshd.plan.rulesets import Ruleset
+from meshd.policy import history, selectors
+from meshd.policy.chains import DENIED_S
+from meshd.policy.deniedsets import Denied
+from meshd.policy.others import Flows, Opinion
+from meshd.policy.peers import Role
+from meshd.runtime.cluster import Cluster
+from meshd.runtime.query import Query
+from meshd.state.networks.kubernetes import is_kubernetes
+from meshd.state.pods import is_pod
+from meshd.state.rulings import Flow, Ruling
+
+CAPABILITY = "pod-policy"
+NAMED_MAX = 5
+
+
+class Side(msgspec.Struct, frozen=True):
+    """One direction of some flows, as the node of the pods at that end sees them."""
+
+    direction: Direction
+    pods: list[str]  # the addresses of the node's pods
+    remotes: list[str]  # the addresses or CIDRs at the other end
+    ports: selectors.Ports
+
+
+class SideVerdict(msgspec.Struct, frozen=True):
+    """A node's verdict on one flow of an isolated pod."""
+
+    direction: Direction
+    pod: str  # its address
+    remote: str
+    ports: selectors.Ports
+    allowed: bool
+    # The policies that allow the flow, or else those that isolate the pod. Empty if its rules are unknown.
+    policies: tuple[str, ...]
+
+
+# The answer has the first flow that is denied, or else one that is allowed for each side with isolated pods.
+QUERY = Query("networkpolicy-verdict", list[Side], list[SideVerdict])
+
+
+class Verdicts:
+    """Judges flows by the rules that are in force. Implements policy.others.OtherPolicy."""
+
+    def __init__(self, cluster: Cluster, enforcer: PodEnforcer) -> None:
+        self._cluster = cluster
+        self._enforcer = enforcer
+
+    @property
+    def tables(self) -> Ruleset:
+        """The nftables tables in which the kernel records denied flows."""
+        return self._enforcer.tables
+
+    def covers(self, network: NetworkId) -> bool:
+        """Return whether a network is a pod network."""
+        return network in self._cluster.networks and is_kubernetes(self._cluster.networks[network])
+
+    def is_active(self) -> bool:
+        """Return whether this node enforces NetworkPolicy."""
+        return self._enforcer.pods is not None
+
+    async def judge(self, flow: Flow) -> Ruling | None:
+        """Judge the flow that `meshctl trace` probes.
+
+        A flow to an address outside the network gets no denial, because it may be a ClusterIP: the rules then
+        apply to a backend that only kube-proxy knows.
+        """
+        end = flow.target or flow.source
+        if end is None:
+            return None
+        protocol = selectors.UDP if flow.udp else selectors.TCP
+        ports = (
+            selectors.Ports(protocol, flow.port, flow.port) if flow.port else selectors.Ports(selectors.ICMP)
+        )
+        # The trace itself reports a host that does not answer.
+        found, _ = await self._ask(end.network, [Flows([flow.source_ip], [flow.target_ip], ports)])
+        if not (denied := [each for each in found if not each.allowed]):
+            return Ruling(True, self._opinion(end.network, found).reason) if found else None
+        if flow.target is None:
+            return None
+        remedy = f"add an {denied[0].direction} rule for this flow to a NetworkPolicy that selects the pod"
+        return Ruling(False, self._opinion(end.network, denied).reason, remedy)
+
+    async def test(self, network: NetworkId, flows: Sequence[Flows]) -> Opinion | None:
+        """Judge flows, or return None if no pod among their ends is isolated. Raises Unavailable."""
+        found, silent = await self._ask(network, flows)
+        denied = [each for each in found if not each.allowed]
+        if silent and not denied:
+            hosts = self._cluster.host_names(silent)
+            unknown = f"the NetworkPolicy verdict is not known, because {hosts} did not answer"
+            if self.is_active() or found:
+                raise Unavailable(unknown, "see meshctl members, and try again")
+            return Opinion(True, unknown)
+        return self._opinion(network, denied or found) if found else None
+
+    async def answer(self, sides: list[Side]) -> list[SideVerdict]:
+        """Judge flows at this node's pods."""
+        found: dict[int, SideVerdict] = {}
+        for number, side in enumerate(sides):
+            for each in _verdicts(pods, side) if (pods := self._enforcer.pods) else ():
+                if not each.allowed:
+                    return [each]
+                found.setdefault(number, each)
+                await trio.lowlevel.checkpoint()
+        return [*found.values()]
+
+    async def denied(self) -> Mapping[Element, Denied | None]:
+        """Read the denied flows from the kernel. Raises KernelError."""
+        found: dict[Element, Denied | None] = {}
+        for direction in DIRECTIONS if self._enforcer.tables.isolated else ():
+            for version in (4, 6):
+                learned = await self._cluster.reconciler.learned(
+                    self.tables, f"denied_{WAYS[direction]}{version}"
+                )
+                found |= {
+                    each: self._parse(direction, each, use) for each, use in learned.items() if use.packets
+                }
+        return found
+
+    def denying(self, flow: history.Flow) -> tuple[str, ...] | None:
+        """Return the policies that deny a flow now, or None if it is allowed or one of its ends is gone."""
+        own, other = (flow.source, flow.destination)[:: 1 if flow.direction == "egress" else -1]
+        if self._enforcer.pods is None or self.has_ended(flow) or not (own.ip and other.ip):
+            return None
+        ports = selectors.Ports(flow.protocol, flow.port, flow.port)
+        side = Side(flow.direction, [text_ip(own.ip)], [text_ip(other.ip)], ports)
+        verdict = next(_verdicts(self._enforcer.pods, side), None)
+        return None if verdict is None or verdict.allowed else verdict.policies
+
+    def has_ended(self, flow: history.Flow) -> bool:
+        """Return whether a pod at one end of a flow is gone."""
+        pods = self._enforcer.pods
+        ends = (each for each in (flow.source, flow.destination) if each.role is Role.ENDPOINT)
+        return pods is not None and any(pods.name_at(each.ip or b"") != each.name for each in ends)
+
+    def _parse(self, direction: Direction, element: Element, usage: Usage) -> Denied | None:
+        own, other, (protocol,), port = key_fields(element, SETS)
+        if self._enforcer.pods is None or not (device := self._enforcer.pods.port_at(own)):
+            return None
+        return Denied(
+            device, direction, other, selectors.protocol_name(protocol), int.from_bytes(port), False,
+            usage.packets, max(DENIED_S - usage.expires_s, 0),
+        )  # fmt: skip
+
+    async def _ask(self, network: NetworkId, flows: Sequence[Flows]) -> tuple[list[SideVerdict], set[HostId]]:
+        """Return the nodes' verdicts, and the nodes that did not answer."""
+        cluster, sides = self._cluster, dict[HostId, list[Side]]()
+        owners = self._owners(network) if self.covers(network) else {}
+        for sources, destinations, ports in flows:
+            for direction, own, others in (
+                ("egress", sources, destinations),
+                ("ingress", destinations, sources),
+            ):
+                by_host: dict[HostId, list[str]] = {}
+                for ip in own:
+                    if (endpoint := owners.get(ip)) and is_pod(endpoint):
+                        by_host.setdefault(endpoint.host, []).append(ip)
+                for host, ips in by_host.items():
+                    if host in cluster.members and CAPABILITY in cluster.members[host].facts.features:
+                        sides.setdefault(host, []).append(Side(direction, ips, [*others], ports))  # type: ignore[arg-type]
+        alive = sides.keys() & set(cluster.alive())
+        answers, _ = await queries.gather(alive, lambda host: queries.ask(cluster, host, QUERY, sides[host]))
+        found = [each for host in sorted(answers) for each in answers[host]]
+        return sorted(found, key=lambda each: each.direction), sides.keys() - answers.keys()
+
+    def _owners(self, network: NetworkId) -> dict[str, Endpoint]:
+        endpoints = (self._cluster.endpoints[id_] for id_ in self._cluster.endpoints.on(network))
+        return {text_ip(ip): each for each in endpoints for ip in each.ips}
+
+    def _opinion(self, network: NetworkId, verdicts: Sequence[SideVerdict]) -> Opinion:
+        """Describe the first of some denials, or else the policies that allow the flows."""
+        first, owners = verdicts[0], self._owners(network)
+        if first.allowed:
+            allowing = sorted({policy for each in verdicts for policy in each.policies})
+            return Opinion(True, f"{_named(allowing)} allow{'s' * (len(allowing) == 1)} it", (*allowing,))
+        pod, remote = (owners[ip].name if ip in owners else ip for ip in (first.pod, first.remote))
+        flow = f"{pod} to {remote}" if first.direction == "egress" else f"{remote} to {pod}"
+        why = f"{pod} is cut off, because the API server does not know it"
+        if first.policies:
+            why = (
+                f"{pod} is isolated for {first.direction} by {_named(first.policies)}, and no rule allows it"
+            )
+        return Opinion(False, f"{flow}, {first.ports}: {why}", first.policies)
+
+
+def _named(policies: Sequence[str]) -> str:
+    return f"NetworkPolicy {text_first([*policies], NAMED_MAX)}"
+
+
+def _verdicts(pods: Pods, side: Side) -> Iterator[SideVerdict]:
+    """Yield the verdicts on the flows that policies restrict, one for all that they treat alike."""
+    for own in side.pods:
+        ip = ipaddress.ip_address(own).packed
+        if (interface := pods.interfaces.get(pods.port_at(ip))) is None or pods.rules is None:
+            continue
+        pod, judged = pods.entry(interface), set[object]()
+        isolating = pods.rules.isolating(pod, side.direction) if pod else {}
+        if pod and not isolating:
+            continue
+        blocks = {block for rules in isolating.values() for rule in rules for block in rule.blocks}
+        asked = _asked(side.ports, len(ip))
+        for other in (each for cidr in side.remotes for each in _samples(cidr, blocks, len(ip))):
+            remote = pods.remote(other)
+            kind = remote if blocks else remote.pod and (remote.pod.groups, remote.pod.ports)
+            if other == ip or (side.direction == "ingress" and pods.is_node(other)) or kind in judged:
+                continue
+            judged.add(kind)
+            permitted = pods.rules.permitted(pod, side.direction, remote) if pod else {}
+            allowed = any(
+                each.covers(asked) for each in merged(p for ports in permitted.values() for p in ports)
+            )
+            named = [
+                key for key, ports in permitted.items() if not allowed or any(map(asked.overlaps, ports))
+            ]
+            yield SideVerdict(side.direction, own, text_ip(other), side.ports, allowed, (*named,))
+
+
+def _asked(ports: selectors.Ports, size: int) -> Ports:
+    if not ports.protocol:
+        return EVERYTHING
+    return Ports(ports.protocol_number(4 if size == 4 else 6), ports.first, ports.last)
+
+
+def _samples(cidr: str, blocks: set[Block], size: int) -> list[bytes]:
+    """Return a CIDR's first address, and those within it at which one of ``blocks`` begins or has ended."""
+    if "/" not in cidr:
+        ip = ipaddress.ip_address(cidr).packed
+        return [ip] * (len(ip) == size)
+    edges = {
+        edge
+        for block in blocks
+        for each in spans(block)
+        if each.size == size
+        for edge in (each.first, each.last + 1)
+    }
+    return [
+        edge.to_bytes(size)
+        for whole in spans(Block(cidr))
+        for edge in sorted({whole.first, *edges})
+        if whole.size == size and whole.first <= edge <= whole.last
+    ]

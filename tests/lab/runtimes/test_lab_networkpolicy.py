@@ -1,0 +1,301 @@
+"""NetworkPolicy in the kernel, with a stand-in for the watcher. tests/real has the real one.
+
+host1 runs the pods ``client`` and ``near``, and host2 runs ``far``.
+"""
+
+import contextlib
+import itertools
+import socket
+import subprocess
+
+import pytest
+
+from meshctl.client import Client
+from meshctl.lab import wires
+from meshctl.lab.host import SETTLE_S, wait_for
+from meshd.housekeeping import REST_AT_MOST_S
+from meshd.kernel.host import brnetfilter
+from meshd.kubernetes.protocol import ANYWHERE, Block, LocalPod, NamedPort, PeerPod, Policy, Port, Rule
+from meshd.plan.firewall import link_local
+from meshd.plan.names import NAME_SERVERS
+from tests.lab.cnitools import CniError, Runtime
+from tests.lab.labtools import lose_state
+from tests.lab.podtools import NODE_PORT, PORT, add_pod, open_socket, own_ips, passes, pod_network, settle
+from tests.support.watcher import FakeWatcher
+
+pytestmark = pytest.mark.skipif(not brnetfilter.is_loaded(), reason="needs br_netfilter")
+
+FAMILIES = pytest.mark.parametrize("family", [0, 1], ids=["IPv4", "IPv6"])
+TCP, UDP = socket.SOCK_STREAM, socket.SOCK_DGRAM
+CLOSED = Policy(ingress=(), egress=())
+ALARM_S = REST_AT_MOST_S + SETTLE_S
+
+
+class Site:
+    """Each pod is in the group of its own name, and calls PORT "web"."""
+
+    def __init__(self, lab, pods, watchers):
+        self.lab, self.pods, self.watchers = lab, pods, watchers
+        self.numbers = itertools.count()
+
+    def enforce(self, labels=None, **policies):
+        """Select each named pod with one policy, and no other pod with any."""
+        ports, named = (
+            (NamedPort("web", "TCP", PORT),),
+            {f"shop/{name}": each for name, each in policies.items()},
+        )
+        self.publish(
+            full=True,
+            policies=named,
+            pods={
+                f"{name}.shop.pod": LocalPod(
+                    pod.uid, labels or {}, (f"shop/{name}",) * (name in policies), ports
+                )
+                for name, pod in self.pods.items()
+            },
+            peers={f"{name}.shop.pod": PeerPod(pod.uid, (name,), ports) for name, pod in self.pods.items()},
+        )
+
+    def publish(self, **entries):
+        """Send an update, and wait until both kernels have it. A policy that selects nothing marks it."""
+        marker = f"marker/{next(self.numbers)}"
+        for host, watcher in zip(self.lab.hosts, self.watchers, strict=True):
+            watcher.update(**entries | {"policies": entries.get("policies", {}) | {marker: Policy()}})
+            wait_for("the update arrives", SETTLE_S, lambda host=host: marker in state(host)["policies"])
+            assert not any(host.get("diff")[kind] for kind in ("missing", "stale"))
+
+    def reaches(self, client, server, family=0, port=PORT, kind=TCP, service=False):
+        server = self.pods[server]
+        ip = (server.service_ips if service else server.ips)[family]
+        return passes(self.pods[client].ns, ip, server.ns, port, kind)
+
+
+def state(host):
+    return host.get("kubernetes", "policy")
+
+
+def endpoint(host, pod):
+    return next(each for each in host.get("endpoints") if each["name"] == f"{pod}.shop.pod")
+
+
+def api(host):
+    return Client(str(host.socket))
+
+
+def alarm(host, words):
+    return next((each for each in host.status()["health"] if words in each), None)
+
+
+def raised(host, words):
+    wait_for("an alarm", ALARM_S, lambda: alarm(host, words))
+    return alarm(host, words)
+
+
+@pytest.fixture(scope="module")
+def site(lab2):
+    one, two = lab2.hosts
+    pods = pod_network(lab2, {"client": one, "near": one, "far": two})
+    with contextlib.ExitStack() as stack:
+        watchers = [FakeWatcher(host.dir / "run") for host in lab2.hosts]
+        for host, watcher in zip(lab2.hosts, watchers, strict=True):
+            assert "not enforced" in host.meshctl("doctor").stdout
+            watcher.start()
+            stack.callback(watcher.stop)
+            assert api(host).put("kubernetes", "policy")["enforcing"]
+        yield Site(lab2, pods, watchers)
+
+
+def only(*groups, ports=(), blocks=()):
+    return (Rule(groups, blocks, ports),)
+
+
+@FAMILIES
+def test_ingress_and_egress_must_each_allow_a_connection_directly_and_through_a_service(site, family):
+    def verdicts():
+        return {
+            site.reaches("client", server, family, kind=kind, service=service)
+            for server, kind, service in [
+                ("near", TCP, True),
+                ("near", UDP, False),
+                ("far", TCP, False),
+                ("far", UDP, True),
+            ]
+        }
+
+    server, client = Policy(only("client"), ()), Policy((), only("near", "far"))
+    site.enforce(client=client, near=server, far=server)
+    assert verdicts() == {True}
+    assert not site.reaches("far", "client", family, kind=UDP)
+    site.enforce(client=CLOSED, near=server, far=server)
+    assert verdicts() == {False}
+    site.enforce(client=client, near=CLOSED, far=CLOSED)
+    assert verdicts() == {False}
+
+
+@FAMILIES
+def test_named_ports_ranges_and_blocks_with_exceptions(site, family):
+    client, near = site.pods["client"].ips[family], site.pods["near"].ips[family]
+    block = Block(ANYWHERE[family].cidr, (near,))
+    ingress = only(blocks=(block,), ports=(Port("TCP", name="web"), Port("UDP", 1000, 2000)))
+    egress = only(blocks=ANYWHERE, ports=(Port("TCP", name="web"),)) + only(
+        "far", ports=(Port("UDP", 700, 1900),)
+    )
+    site.enforce(far=Policy(ingress), client=Policy(egress=egress))
+    assert site.reaches("client", "far", family), client
+    assert not site.reaches("near", "far", family)
+    assert not site.reaches("client", "far", 1 - family)
+    assert not site.reaches("client", "far", family, kind=UDP)
+    ports = [
+        port for port in (999, 1000, 1500, 1900, 1901) if site.reaches("client", "far", family, port, UDP)
+    ]
+    assert ports == [1000, 1500, 1900]
+
+
+@FAMILIES
+def test_only_the_own_node_and_the_pod_itself_reach_a_closed_pod(site, family):
+    site.enforce(far=CLOSED)
+    (one, two), far = site.lab.hosts, site.pods["far"]
+    for ips in (far.ips, far.service_ips):
+        assert passes(two.ns, ips[family], far.ns)
+    assert site.reaches("far", "far", family, service=True)
+    assert not passes(one.ns, far.ips[family], far.ns)
+    entry = wires.address(two.number, 6 if family else 4)
+    assert not passes(site.lab.lan, entry, far.ns, via=NODE_PORT)
+    for ip in (entry, own_ips(two)[family]):
+        assert not passes(far.ns, ip, two.ns, kind=UDP)
+    site.enforce(
+        far=Policy(only(blocks=(Block(entry + ("/64" if family else "/24")),)), only(blocks=ANYWHERE))
+    )
+    assert passes(site.lab.lan, entry, far.ns, via=NODE_PORT)
+    assert passes(far.ns, own_ips(two)[family], two.ns)
+
+
+def test_link_local_addresses_do_not_get_around_a_policy(site):
+    def reaches():
+        mac = endpoint(site.lab.hosts[0], "near")["mac"]
+        ip = socket.inet_ntop(socket.AF_INET6, link_local(bytes.fromhex(mac.replace(":", ""))))
+        return passes(site.pods["client"].ns, f"{ip}%eth0", site.pods["near"].ns, kind=UDP)
+
+    site.enforce()
+    assert reaches()
+    site.enforce(near=Policy(ingress=()))
+    assert not reaches()
+    site.enforce(client=Policy(egress=()))
+    assert not reaches()
+
+
+def test_dns_queries_to_meshd_need_a_rule_too(site):
+    def answered():
+        with open_socket(site.pods["client"].ns, NAME_SERVERS[0], UDP) as sock:
+            sock.settimeout(1)
+            sock.sendto(b"\0\1\1\0\0\1\0\0\0\0\0\0\4near\0\0\1\0\1", (NAME_SERVERS[0], 53))
+            with contextlib.suppress(TimeoutError):
+                return bool(sock.recv(512))
+        return False
+
+    site.enforce(client=CLOSED)
+    assert not answered()
+    site.enforce(client=Policy((), only(blocks=ANYWHERE, ports=(Port("UDP", 53, 53),))))
+    wait_for("an answer arrives", SETTLE_S, answered)
+
+
+def test_a_connection_ends_when_its_client_leaves_the_group(site):
+    site.enforce(far=Policy(only("client")))
+    client, far = site.pods["client"], site.pods["far"]
+    with open_socket(far.ns, "", UDP) as server, open_socket(client.ns, "", UDP) as caller:
+        server.bind(("", PORT))
+        caller.sendto(b"?", (far.ips[0], PORT))
+        _, address = server.recvfrom(9)
+        site.publish(peers={"client.shop.pod": None})
+        for sender, receiver, to in ((server, caller, address), (caller, server, (far.ips[0], PORT))):
+            sender.sendto(b"!", to)
+            receiver.settimeout(0.2)
+            with pytest.raises(TimeoutError):
+                receiver.recv(9)
+
+
+def test_a_new_pod_is_isolated_at_once_and_inherits_nothing_from_its_namesake(site):
+    one = site.lab.hosts[0]
+    site.enforce(far=Policy(only("job")))
+    site.publish(
+        policies={"shop/job": Policy(ingress=())},
+        pods={"job.shop.pod": LocalPod("first", {"app": "batch"}, ("shop/job",))},
+        peers={"job.shop.pod": PeerPod("first", ("job",))},
+    )
+    far, job = site.pods["far"], add_pod(site.lab, one, "job", 7, uid="first")
+    assert not passes(site.pods["near"].ns, job.ips[0], job.ns, kind=UDP)
+    assert endpoint(one, "job")["labels"]["app"] == "batch"
+    wait_for("the pod gets through", SETTLE_S, lambda: passes(job.ns, far.ips[0], far.ns))
+    Runtime(one, "pods").delete("pod7")
+    with pytest.raises(CniError, match="are not known") as refused:
+        add_pod(site.lab, one, "job", 8, uid="second")
+    assert refused.value.code == 11
+    site.publish(pods={"job.shop.pod": LocalPod("second")})
+    successor = add_pod(site.lab, one, "job", 9, uid="second", more=f"IP={job.ips[0]}")
+    settle(site.lab)
+    assert not passes(successor.ns, far.ips[0], far.ns)
+    assert passes(site.pods["near"].ns, job.ips[0], successor.ns)
+    Runtime(one, "pods").delete("pod9")
+
+
+@pytest.mark.parametrize("command", ["flush ruleset", "delete table inet meshd_podpolicy"])
+def test_isolated_pods_stay_closed_without_their_rules_and_a_restart_needs_no_watcher(site, command):
+    one, watcher = site.lab.hosts[0], site.watchers[0]
+    site.enforce(near=Policy(only("far")), client=Policy(egress=()))
+    proxy = one.run("nft", "list", "table", "inet", "proxy").stdout
+    watcher.stop()
+    one.kill()
+    one.run("nft", command)
+    assert not site.reaches("client", "far", kind=UDP)
+    assert not site.reaches("far", "near", kind=UDP)
+    one.start()
+    wait_for("the allowed pod gets through", SETTLE_S, lambda: site.reaches("far", "near"))
+    assert not site.reaches("client", "far", kind=UDP)
+    assert state(one)["age_s"] > 0
+    watcher.start()
+    subprocess.run(one.argv("nft", "-f", "-"), input=proxy * ("flush" in command), text=True, check=True)
+    settle(site.lab)
+
+
+@pytest.mark.long
+def test_a_node_that_lost_its_state_keeps_its_pods_isolated(site):
+    one = site.lab.hosts[0]
+    site.enforce(near=Policy(only("far")))
+    one.kill()
+    lose_state(one)
+    one.start()
+    assert not site.reaches("client", "near", kind=UDP)
+    settle(site.lab)
+    assert not site.reaches("client", "near", kind=UDP)
+    wait_for("the allowed pod gets through", SETTLE_S, lambda: site.reaches("far", "near"))
+
+
+@pytest.mark.long
+@pytest.mark.remedy("networkpolicy-stale")
+def test_status_says_since_when_the_watcher_is_down(site):
+    one, watcher = site.lab.hosts[0], site.watchers[0]
+    site.enforce(near=CLOSED)
+    watcher.stop()
+    assert "systemctl restart meshd-kubernetes" in raised(one, "stay in force")
+    assert "s old" in one.meshctl("status").stdout
+    watcher.start()
+    wait_for("the alarm ends", ALARM_S, lambda: not alarm(one, "stay in force"))
+
+
+@pytest.mark.long
+@pytest.mark.remedy("networkpolicy-faulty")
+def test_status_names_the_labels_that_an_endpoint_cannot_hold(site):
+    one = site.lab.hosts[0]
+    site.enforce(labels={f"key{number}": "" for number in range(40)})
+    assert "remove labels" in raised(one, "miss some labels")
+    site.enforce(labels={"app": "web"})
+    wait_for("the alarm ends", ALARM_S, lambda: not alarm(one, "miss some labels"))
+
+
+def test_switching_off_opens_the_pods_and_leaves_nothing_behind(site):
+    one = site.lab.hosts[0]
+    site.enforce(near=CLOSED)
+    assert not api(one).delete("kubernetes", "policy")["enforcing"]
+    assert site.reaches("client", "near")
+    assert "podpolicy" not in one.run("nft", "list", "tables").stdout
+    api(one).put("kubernetes", "policy")
