@@ -9,12 +9,13 @@ from ipaddress import ip_address
 
 import conda
 import pytest
-from realkubernetes import POD_CIDRS, START_S, Kubernetes, addresses, check
+from ninepods import NinePods, runnable
+from realkubernetes import START_S, addresses, running
 from realtools import NAME as IMAGE
 
 from meshctl.lab import wires
-from meshctl.lab.daemon import tail
 from meshctl.lab.host import wait_for
+from tests.support.netpolicies import NAMESPACES, Party, policy
 
 pytestmark = [pytest.mark.long, pytest.mark.ci, pytest.mark.timeout(conda.INSTALL_TIMEOUT_S + 4 * START_S)]
 
@@ -72,28 +73,9 @@ def service(namespace, name, pod, node_port=None, **spec):
     return {"kind": "Service", "metadata": {"namespace": namespace, "name": name}, "spec": spec}
 
 
-def plugins_check(node):
-    (found,) = [each for each in node.get("doctor") if each["check"] == "Kubernetes plugins"]
-    return found
-
-
 @pytest.fixture(scope="module")
 def cluster(real_lab, image, tmp_path_factory):
-    with ExitStack() as stack:
-        made = Kubernetes(real_lab, tmp_path_factory.mktemp("kubernetes"), stack)
-        subnets = (f"--subnet={cidr}" for cidr in POD_CIDRS)
-        made.control.json("network", "create", "pods", "--kubernetes", *subnets)
-        for node in made.nodes:
-            node.wait_network("pods")
-            check(node.argv("rm", "-rf", "/etc/cni", "/opt/cni"))  # the node's copy of this machine's
-            node.json("cni", "install", "--network", "pods")
-            check(node.argv("sh", "-c", plugins_check(node)["remedy"]))  # no pod starts without loopback
-            assert plugins_check(node)["state"] == "ok"
-        try:
-            made.start(image)
-        except AssertionError as error:
-            logs = (f"--- {log.name}\n{tail(log)}" for log in sorted(made.folder.glob("*.log")))
-            pytest.fail("\n".join([str(error), *logs]))
+    with running(real_lab, image, tmp_path_factory.mktemp("kubernetes")) as made:
         yield made
 
 
@@ -198,7 +180,142 @@ def test_a_bare_name_stays_in_its_namespace(pods, ask):
     assert ask(bank, "web.mesh.internal", 8080) is None
 
 
-def test_doctor_is_content_with_the_nodes(cluster, pods):
+def policy_check(node):
+    (found,) = [each for each in node.get("doctor") if each["check"] == "Kubernetes NetworkPolicy"]
+    return found
+
+
+def test_doctor_says_that_policies_are_not_enforced_before_the_setup(cluster, pods):
+    for node in cluster.nodes:
+        assert policy_check(node)["state"] != "ok"
+        assert "meshctl kubernetes setup" in str(policy_check(node))
+
+
+@pytest.fixture(scope="module")
+def nine(cluster):
+    """Turns enforcement on for the remaining tests."""
+    with ExitStack() as stack:
+        cluster.enforce_policies()
+        yield NinePods(cluster, stack)
+
+
+def test_generated_policies_are_enforced_with_iptables(cluster, nine):
+    with cluster.proxy("iptables", cluster_cidr=True):
+        nine.set_policies()
+        nine.settle("without policies", SYNC_S)
+        nine.try_generated(range(3))
+
+
+class TestWithNftables:
+    """Tests that share one run of kube-proxy."""
+
+    @pytest.fixture(scope="class", autouse=True)
+    @classmethod
+    def _proxy(cls, cluster, nine):
+        with cluster.proxy("nftables", cluster_cidr=False):
+            nine.set_policies()
+            nine.settle("without policies", SYNC_S)
+            yield
+
+    def test_generated_policies_are_enforced(self, nine):
+        nine.try_generated(range(3, 6))
+
+    def test_rules_follow_the_labels_of_running_pods_and_of_namespaces(self, nine):
+        trusted = {"matchLabels": {"trusted": "yes"}}
+        peer = {"namespaceSelector": trusted, "podSelector": trusted}
+        nine.set_policies(
+            policy("x", "guard", podSelector={"matchLabels": {"guarded": "yes"}}, ingress=[{"from": [peer]}])
+        )
+        server, client = nine.model.pods[0], nine.model.pods[3]
+        steps = (
+            (server.labels, "guarded", "yes", False),
+            (client.labels, "trusted", "yes", False),
+            (nine.model.namespaces[client.namespace], "trusted", "yes", True),
+            (client.labels, "trusted", "no", False),
+            (server.labels, "guarded", "no", True),
+        )
+        for labels, key, value, allowed in steps:
+            labels[key] = value
+            nine.write_labels()
+            assert nine.model.allows(client, server, 0, "TCP", 80) is allowed
+            nine.settle(f"{key}={value}")
+
+    def test_the_last_rules_outlast_the_api_server_the_watcher_and_the_daemon(self, cluster, nine):
+        own_namespace = [{"from": [{"podSelector": {}}]}]
+        nine.set_policies(*(policy(name, "own", ingress=own_namespace) for name in NAMESPACES))
+        nine.settle("before the outage")
+        node = cluster.nodes[0]
+
+        def problem(node):
+            return node.get("kubernetes", "policy")["problem"]
+
+        with cluster.api_server_down():
+            wait_for("the outage is reported", SYNC_S, lambda: problem(node))
+            assert policy_check(node)["state"] != "ok"
+            assert nine.mismatches() == []
+            cluster.watchers[node.name].kill()
+            assert nine.mismatches() == []
+            node.kill()
+            assert nine.mismatches() == []
+            node.start()
+            node.wait_in_sync()
+            assert nine.mismatches() == []
+            assert problem(node)
+            assert node.get("kubernetes", "policy")["age_s"] > 0
+        nine.set_policies(policy("x", "own", policyTypes=["Egress"]))
+        nine.settle("after the outage", 2 * SYNC_S)
+        wait_for("the rules are current", SYNC_S, lambda: not any(map(problem, cluster.nodes)))
+
+    def test_teardown_opens_the_pods_and_setup_closes_them_with_a_new_token(self, cluster, nine):
+        nine.set_policies(*(policy(name, "closed") for name in NAMESPACES))
+        nine.settle("closed")
+        for node in cluster.nodes:
+            node.json("kubernetes", "teardown")
+            assert node.run("test", "-e", "/etc/meshd-kubernetes").returncode == 1
+        closed, nine.model.policies = nine.model.policies, []
+        try:
+            nine.settle("after the teardown")
+        finally:
+            nine.model.policies = closed
+            cluster.kubectl("delete", "secret", "-n", "kube-system", "meshd")
+            cluster.enforce_policies()
+        assert nine.mismatches() == [], "the command returns only once the rules are in force"
+
+
+def test_a_pod_that_connects_at_once_is_already_isolated(cluster, pods, nine):
+    """The policy is created just before the pods, whose first act is to call a forbidden and an allowed server."""
+    forbidden, allowed = pods["bank/db-0"], pods["shop/web"]
+    fetch = "/bin/busybox timeout {} /bin/wget -Y off -qO- http://{}:8080/ || echo denied".format
+    script = f"{fetch(2, forbidden.ips[0])}; {fetch(30, allowed.ips[0])}"
+    web = {"namespaceSelector": {}, "podSelector": {"matchLabels": {"pod": "web"}}}
+    nine.set_policies(policy("x", "hasty", egress=[{"to": [web]}]))
+    hasty = [Party(f"hasty-{node.name}", [], node.name, "x") for node in cluster.nodes]
+    for pod in hasty:
+        cluster.call("POST", "/api/v1/namespaces/x/pods", runnable(pod, "/bin/sh", "-c", script))
+    for pod in hasty:
+        ended = "--for=jsonpath={.status.phase}=Succeeded"
+        cluster.kubectl("wait", "-n", "x", f"pod/{pod.name}", ended, f"--timeout={START_S}s")
+        assert cluster.kubectl("logs", "-n", "x", pod.name).split()[-2:] == ["denied", "ready"]
+
+
+def test_the_watchers_token_can_only_read_and_the_daemon_cannot_read_it(cluster, nine):
+    account = "--as=system:serviceaccount:kube-system:meshd"
+    granted = cluster.kubectl("auth", "can-i", "--list", "--no-headers", account).splitlines()
+    assert {
+        line.split()[0]: line.rpartition("[")[2] for line in granted if not line.startswith((" ", "self"))
+    } == (dict.fromkeys(("namespaces", "pods", "networkpolicies.networking.k8s.io"), "list watch]"))
+    cat = (
+        "setpriv",
+        "--reuid=meshd",
+        "--regid=meshd",
+        "--clear-groups",
+        "cat",
+        "/etc/meshd-kubernetes/token",
+    )
+    assert "Permission denied" in cluster.nodes[0].run(*cat).stderr
+
+
+def test_doctor_is_content_with_the_nodes(cluster, pods, nine):
     for node in cluster.nodes:
         states = {each["state"] for each in node.get("doctor") if each["check"].startswith("Kubernetes")}
         assert states == {"ok"}

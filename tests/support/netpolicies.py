@@ -4,9 +4,12 @@ The prediction follows the API reference for one connection at a time, on the ob
 with meshd.
 """
 
+import ipaddress
 from dataclasses import dataclass, field
-from ipaddress import ip_address, ip_network
+from functools import cache
 from random import Random
+
+ip_address, ip_network = cache(ipaddress.ip_address), cache(ipaddress.ip_network)  # parsing is slow
 
 NAMESPACES = ("x", "y", "z")
 PORTS = (("TCP", 80), ("TCP", 81), ("UDP", 80), ("UDP", 81), ("SCTP", 80))

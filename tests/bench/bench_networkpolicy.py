@@ -1,0 +1,182 @@
+"""The cost of NetworkPolicies on real Kubernetes, with 50 pods and 10 policies, and with 5,000 and 1,000.
+
+Nine pods run on two nodes. The others exist only in the API server, so they have no addresses. A third watcher
+tracks up to 110 of them, kubelet's limit, with this script in the daemon's place: its memory and CPU time are
+measured. The time until a policy is in force is measured with packets between two running pods. Prints; asserts
+nothing.
+
+    python tests/bench/bench_networkpolicy.py [--rounds 15]
+"""
+
+import argparse
+import re
+import shutil
+import socket
+import sys
+import tempfile
+import threading
+import time
+from contextlib import ExitStack, closing, contextmanager
+from pathlib import Path
+
+sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "real"))
+sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
+
+from benchlib import show
+from ninepods import NinePods, runnable
+from realkubernetes import running
+from realtools import Image
+
+from meshctl.lab.cluster import Lab
+from meshctl.lab.host import wait_for
+from meshctl.namespaces.process import signals_raised
+from meshd.kubernetes import protocol
+from meshd.state.pods import full_name
+from tests.support.netpolicies import Party, policy
+from tests.support.sockets import Server, ask
+
+SIZES = ((50, 10), (5000, 1000))
+APPS, TRACKED, CHANGES = 10, 110, 200
+ENVIRONMENT = [{"name": f"SETTING_{number}", "value": "v" * 60} for number in range(30)]  # makes a pod 6 kB
+
+
+def pod(number):
+    """Each namespace has 100 pods of ten applications."""
+    labels = {"app": f"app-{number % APPS}", "release": "stable", "instance": f"i{number}"}
+    return Party(f"pod-{number}", [], "elsewhere", f"team-{number // 100}", labels, {"web": ("TCP", 80)})
+
+
+def rules(number):
+    """Each namespace has 20 policies. Their peers are in it, in a fifth of the namespaces, and in all."""
+
+    def app(offset):
+        return {"matchLabels": {"app": f"app-{(number + offset) % APPS}"}}
+
+    division = {"namespaceSelector": {"matchLabels": {"division": f"d{number % 5}"}}}
+    others = {"matchExpressions": [{"key": "app", "operator": "NotIn", "values": [f"app-{number % APPS}"]}]}
+    return policy(
+        f"team-{number // 20}",
+        f"policy-{number}",
+        podSelector=app(0),
+        ingress=[{"from": [{"podSelector": app(1)}, division], "ports": [{"port": "web"}]}],
+        egress=[{"to": [{"podSelector": others}, {"namespaceSelector": {}, "podSelector": app(2)}]}],
+    )
+
+
+def fill(cluster, pods, policies):
+    for number in pods:
+        made = pod(number)
+        if number % 100 == 0:
+            labels = {"division": f"d{number // 100 % 5}"}
+            cluster.call(
+                "POST", "/api/v1/namespaces", {"metadata": {"name": made.namespace, "labels": labels}}
+            )
+        document = runnable(made)
+        document["spec"]["containers"][0]["env"] = ENVIRONMENT
+        cluster.call("POST", f"/api/v1/namespaces/{made.namespace}/pods", document)
+    for number in policies:
+        path = f"/apis/networking.k8s.io/v1/namespaces/team-{number // 20}/networkpolicies"
+        cluster.call("POST", path, rules(number))
+
+
+@contextmanager
+def as_daemon(cluster, pods):
+    """Start a new watcher that tracks pods of all namespaces. Yield its pid and the list of its updates."""
+    tracked = [pod(number * 47 % pods) for number in range(min(TRACKED, pods))]
+    updates = []
+
+    def receive():
+        with connection.makefile("rb") as lines:
+            updates.extend(line for line in lines if b'"update"' in line[:20])
+
+    host = cluster.control
+    with cluster.socket_unit(host), socket.socket(socket.AF_UNIX) as connection:
+        connection.connect(str(host.dir / "run" / protocol.SOCKET))
+        keys = tuple(full_name(each.name, each.namespace) for each in tracked)
+        connection.sendall(protocol.encode(protocol.Hello(protocol.VERSION, keys)))
+        thread = threading.Thread(target=receive)
+        thread.start()
+        try:
+            wait_for("the full update", 300, lambda: bool(updates))
+            yield cluster.watchers[host.name].pid, updates
+        finally:
+            connection.shutdown(socket.SHUT_RDWR)
+            thread.join()
+
+
+def cpu_ms(pid):
+    return int(Path(f"/proc/{pid}/schedstat").read_text().split()[0]) / 1e6
+
+
+def measure_watcher(cluster, pods):
+    with as_daemon(cluster, pods) as (pid, updates):
+        started = cpu_ms(pid)
+        for number in range(CHANGES):
+            change = [{"op": "replace", "path": "/metadata/labels/app", "value": f"app-{2 - number % 2}"}]
+            cluster.call("PATCH", "/api/v1/namespaces/team-0/pods/pod-1", change)
+            wait_for("the update", 30, lambda number=number: len(updates) == number + 2)
+        each = (cpu_ms(pid) - started) / CHANGES
+        peak = int(re.search(r"VmHWM:\s*(\d+)", Path(f"/proc/{pid}/status").read_text())[1]) * 1024 / 1e6
+    print(f"watcher: {peak:.0f} MB at most; {started / 1000:.1f} s of CPU until its first update,")
+    print(f"  of {len(updates[0]) / 1000:.0f} kB; {each:.2f} ms of CPU for a changed pod", flush=True)
+
+
+def measure_delay(nine, rounds):
+    """Let a pod accept all pods of the cluster, then none. Count from the request to the API server."""
+    server, client = nine.model.pods[:2]
+
+    def answered():
+        return isinstance(ask(nine.places[client], server.ips[0], 8000, "udp", seconds=0.01), tuple)
+
+    def accept(*peers):
+        began = time.monotonic()
+        nine.set_policies(policy("x", "timed", ingress=[{"from": [each]} for each in peers]))
+        return began
+
+    opened, closed = [], []
+    with closing(Server(nine.places[server], "server")):
+        accept()
+        time.sleep(3)
+        for _ in range(rounds):
+            began = accept({"namespaceSelector": {}})
+            wait_for("the pod is open", 30, answered, poll_max_s=0)
+            opened.append(1000 * (time.monotonic() - began))
+            time.sleep(0.5)
+            began = last = accept()
+            while time.monotonic() < min(last + 1.5, began + 30):
+                last = time.monotonic() if answered() else last
+                time.sleep(0.005)
+            closed.append(1000 * (last - began))
+    show("from a policy's change to the first answer", opened, "ms")
+    show("from a policy's change to the last answer", closed, "ms")
+
+
+def measure(cluster, nine, rounds):
+    credentials = (
+        f"/proc/{host.keeper}/root/etc/meshd-kubernetes" for host in (cluster.nodes[0], cluster.control)
+    )
+    shutil.copytree(*credentials)
+    had_pods = had_policies = 0
+    for pods, policies in SIZES:
+        fill(cluster, range(had_pods, pods), range(had_policies, policies))
+        had_pods, had_policies = pods, policies
+        print(f"--- {pods} pods, {policies} policies")
+        measure_watcher(cluster, pods)
+        measure_delay(nine, rounds)
+
+
+def main():
+    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
+    parser.add_argument("--rounds", type=int, default=15)
+    rounds = parser.parse_args().rounds
+    with signals_raised(), ExitStack() as stack:
+        folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="meshd-bench-")))
+        lab = Lab.up(3, folder / "lab")
+        stack.callback(lab.down)
+        cluster = stack.enter_context(running(lab, Image.make(folder / "image"), folder))
+        cluster.enforce_policies()
+        measure(cluster, NinePods(cluster, stack), rounds)
+
+
+if __name__ == "__main__":
+    main()
