@@ -5,8 +5,8 @@ network. A strict rule, such as firewalld's default for IPv6, would drop them al
 they pass the prerouting hook, and a routing rule sends lookups with that mark to the bridge, as for forwarded
 clients (services/returnpath.py). The mark is cleared before the packet itself is routed.
 
-Only two kinds of packets are marked: those from the network's own subnets, and untracked ones. The host has
-routed the latter into the bridge itself, and br_netfilter shows them to the firewall a second time.
+Only two kinds of packets are marked: those from the subnets of such networks, and untracked ones. The host
+has routed the latter into the bridge itself, and br_netfilter shows them to the firewall a second time.
 
 Other programs' rules can see the mark, so a host sets it only while it has a rule that needs it. No mark
 helps where the kernel finds the source in the routing table ``local``: on an encrypted network, and for the
@@ -33,7 +33,7 @@ from meshd.state.networks.kubernetes import is_kubernetes
 
 _SETS = {
     "bridges": SetSpec("inet", ("ifname",)),
-    "ways": SetSpec("inet", ("ifname", "fib saddr oifname")),  # (bridge, the host's device) of each network
+    "devices": SetSpec("inet", ("fib saddr oifname",)),  # the host's own devices on the networks
     "marks": SetSpec("inet", ("ifname", "mark"), ("mark",)),  # adds a bridge's bits to a mark
 }
 _CHAINS = f"""\
@@ -44,7 +44,7 @@ _CHAINS = f"""\
 
 	chain m_mark {{
 		ct state untracked meta mark set iifname . meta mark map @m_marks accept
-		iifname . fib saddr oifname @m_ways meta mark set iifname . meta mark map @m_marks
+		fib saddr oifname @m_devices meta mark set iifname . meta mark map @m_marks
 	}}
 
 	chain m_after {{
@@ -100,7 +100,7 @@ class HostAccess:
             always_filtered = is_kubernetes(network) and self._cluster.bridge_netfilter
             for version in versions:
                 flow = Flow(Way.SENT, f"network {network.name}", names.bridge(id_), version, "tcp")
-                yield flow._replace(marked=id_ in self._marks)
+                yield flow._replace(marked=id_ in self._marks and self.ruleset.error is None)
                 if always_filtered or brnetfilter.is_on(version):
                     yield flow._replace(way=Way.FROM_HOST)
 
@@ -125,7 +125,7 @@ class HostAccess:
             found: Elements = {}
             for id_, mark in marks.items():
                 bridge = names.bridge(id_)
-                found |= {rules.key("bridges", bridge): b"", rules.key("ways", bridge, names.host(id_)): b""}
+                found |= {rules.key("bridges", bridge): b"", rules.key("devices", names.host(id_)): b""}
                 for before in (0, barrier.JUDGED_OUT):
                     found[rules.key("marks", bridge, before)] = rules.value("marks", before | mark)
             rules.put("networks", found)

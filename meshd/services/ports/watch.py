@@ -11,11 +11,11 @@ from meshd.plan import names, portranges, publish
 from meshd.plan.elements import PROTOCOL_NAMES
 from meshd.runtime.cluster import Cluster
 from meshd.services.elements import family
+from meshd.services.health import checks_of
 from meshd.services.ports import blocked
 from meshd.services.ports.flows import Flow, Way
 from meshd.services.ports.hostaccess import HostAccess
 from meshd.services.ports.rules import Tables
-from meshd.services.spec import check_port
 from meshd.services.table import ServiceId, ServiceTable
 from meshd.state.store import Change
 
@@ -94,15 +94,15 @@ class PortWatch:
             if not cluster.endpoints.at(service.network, cluster.me):
                 continue
             yield from _of_service(service, Way.CALLED)
-            if not any(each.endpoint.host == cluster.me for each in self._services.backends(id_)):
+            local = (each.id for each in self._services.backends(id_) if each.endpoint.host == cluster.me)
+            if (backend := next(local, None)) is None:
                 continue
             if cluster.networks[service.network].driver == "overlay" and len(cluster.hosts) > 1:
                 yield from _of_service(service, Way.FORWARDED)
-            if service.check:
+            if check := checks_of(self._services, backend).get(service.name):
                 owner, bridge = f"service {service.name}", names.bridge(service.network)
-                yield Flow(
-                    Way.CHECKED, owner, bridge, family(service.ips[0]), "tcp", target=check_port(service) or 0
-                )
+                for version in map(family, service.ips):
+                    yield Flow(Way.CHECKED, owner, bridge, version, "tcp", target=check.port)
 
 
 def _of_endpoint(endpoint: Endpoint) -> Iterator[Flow]:
