@@ -12,6 +12,7 @@ from ipaddress import IPv4Network, IPv6Network, ip_interface
 from typing import NamedTuple
 
 from meshd.errors import BadRequest
+from meshd.plan.names import NAME_SERVERS
 from meshd.plan.publish import Publication
 
 PORT_HIGHEST = 65_535
@@ -197,6 +198,8 @@ def _subnet(what: str, text: str) -> Subnet:
         return subnet.supernet(new_prefix=0)
     if subnet.is_multicast or getattr(ip, "ipv4_mapped", None):
         raise BadRequest(f"{what}: {bare} is not a host's address")
+    if subnet.num_addresses == 1 and str(ip) in NAME_SERVERS:
+        raise BadRequest(f"{what}: {bare} is reserved for meshd's name server", "choose a host's address")
     if ip.version == 6 and (subnet.is_loopback or subnet.is_link_local):
         hint = "publish on 127.0.0.1, or on another address of the host"
         raise BadRequest(f"{what}: the kernel does not route {bare} to a container", hint)

@@ -1,5 +1,6 @@
 """Published services with real packets: addresses, port ranges, spreading, and affinity while replicas change."""
 
+import itertools
 from contextlib import ExitStack, closing
 
 import pytest
@@ -191,8 +192,10 @@ def tunnels(lab3, kind):
 def test_a_policy_judges_the_callers_of_applied_ranges_on_an_address(
     lab3, tunnels, site, new_network, attach, stack, kind, option
 ):
-    def reached(ns, ip, port, protocol, times=1, **options):
-        return {who(ns, ip, port, protocol, **options) for _ in range(times)}
+    sources = itertools.count(20000)  # with br_netfilter, a policy cannot follow a port that NAT changes
+
+    def reached(ns, ip, port, protocol, times=1, client="", **options):
+        return {who(ns, ip, port, protocol, source=(client, next(sources)), **options) for _ in range(times)}
 
     one, two, three = lab3.hosts
     network = new_network("--ipv6", *KINDS[kind])
@@ -226,11 +229,11 @@ def test_a_policy_judges_the_callers_of_applied_ranges_on_an_address(
                 found = reached(ns, ip, port, protocol, 30)
                 assert found == names if option == "spread" else found < names, (ns, ip, protocol)
                 assert reached(ns, ip, port + 1, protocol, **silent) == {"TimeoutError"}, (ns, ip, protocol)
-            denied = [(stranger.ns, ip, 21000, None) for ip in addresses(one)]
-            denied += [(stranger.ns, ip, 1000, None) for ip in service["ips"]]
-            denied += [(lab3.lan, ip, 21000, (CLIENTS[0], 0)) for ip in entries[::2]]
-            for ns, ip, port, source in denied:
-                assert reached(ns, ip, port, protocol, source=source, **silent) == {"TimeoutError"}, (ns, ip)
+            denied = [(stranger.ns, ip, 21000, "") for ip in addresses(one)]
+            denied += [(stranger.ns, ip, 1000, "") for ip in service["ips"]]
+            denied += [(lab3.lan, ip, 21000, CLIENTS[0]) for ip in entries[::2]]
+            for ns, ip, port, client in denied:
+                assert reached(ns, ip, port, protocol, client=client, **silent) == {"TimeoutError"}, (ns, ip)
         assert {who(lab3.lan, ip, 21000) for ip in addresses(two)} == {REFUSED}
 
 

@@ -5,7 +5,7 @@ Clients call host1, and the service's only backend runs on host2.
 
 import json
 import socket
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 
 import pytest
 
@@ -13,13 +13,13 @@ from meshctl.lab import wires
 from meshctl.lab.host import wait_for
 from tests.lab import wireguard
 from tests.support.lab_services import PROTOCOLS, PUBLISHED, br_netfilter_modes, set_br_netfilter, site_in
-from tests.support.sockets import ANSWER_S, SILENCE_S, ask, connect, socket_in
+from tests.support.sockets import ANSWER_S, SILENCE_S, Server, ask, connect, socket_in
 from tests.support.uplinks import CLIENT, SECOND, second_uplink, sh
 
 pytestmark = pytest.mark.long
 
 NOTICED_S = 75.0
-FIRST = [wires.address(1, version) for version in (4, 6)]
+FIRST, OTHER = ([wires.address(number, version) for version in (4, 6)] for number in (1, 2))
 LAN = [wires.address(wires.GATEWAY_NUMBER, version) for version in (4, 6)]
 KINDS = {"overlay": (), "host access": ("--host-access",)}
 DISCOVERY = "icmpv6 type { nd-neighbor-solicit, nd-neighbor-advert } accept"
@@ -136,8 +136,7 @@ def test_a_strict_reverse_path_filter_passes_published_ports(lab2, site, new_net
     backend = publish(lab2, site, network)
     filter_reverse_paths(lab2, place)
     for _ in br_netfilter_modes(lab2):
-        expect(backend, lan, FIRST, LAN)
-        expect(backend, lan, [wires.address(2, version) for version in (4, 6)], LAN)
+        expect(backend, lan, FIRST + OTHER, LAN * 2)
 
 
 def test_host_access_marks_packets_only_while_a_filter_needs_it(lab2, site, new_network, attach, undo):
@@ -189,9 +188,9 @@ def test_a_reverse_path_filter_that_breaks_host_access_is_reported(
         assert host_gets_in() == [False, False]
         follow_advice(host, f"this host's own packets into network {network}")
     else:
-        assert set(answers(wires.lan_namespace(lab2.id), FIRST, seconds=SILENCE_S)) == {"TimeoutError"}
+        assert set(answers(wires.lan_namespace(lab2.id), OTHER, seconds=SILENCE_S)) == {"TimeoutError"}
         follow_advice(host, f"my_{hook} blocks containers' packets from network {network}")
-    expect(backend, wires.lan_namespace(lab2.id), FIRST, LAN)
+    expect(backend, wires.lan_namespace(lab2.id), FIRST + OTHER, LAN * 2)
     assert host_gets_in() == [True, True]
 
 
@@ -232,6 +231,19 @@ def test_the_operators_own_rules_are_reported(lab2, site, new_network, far, undo
         private, "ip6 raw PREROUTING blocks the clients that other hosts forward", "my_output blocks"
     )
     expect(backend, far, SECOND, CLIENT)
+
+
+@pytest.mark.remedy("port-blocked")
+def test_a_rule_that_blocks_the_port_of_a_health_check_is_reported(lab2, site, new_network, undo):
+    def state():
+        return host.get("services", "web")["backends"][0]["state"]
+
+    host = lab2.hosts[1]
+    firewall(host, "output", "tcp dport 9000 drop")
+    backend = publish(lab2, site, new_network("--ipv6"), check="tcp:9000")
+    undo.enter_context(closing(Server(backend.ns, "admin", 9000)))
+    follow_advice(host, "my_output blocks the health checks of service web")
+    wait_for("the check to pass", NOTICED_S, lambda: state() == "ready")
 
 
 def test_a_half_closed_connection_gets_its_late_answer(lab2, site, new_network, attach, undo):
