@@ -25,13 +25,13 @@ from meshd.bridges import ports
 from meshd.cni.server import open_cni
 from meshd.config import PROBE_PERIOD_S, Settings
 from meshd.docker import binding
-from meshd.docker.dnsproxies import DnsProxies
+from meshd.docker.context import DockerContext
 from meshd.docker.server import DockerServer
 from meshd.endpoints import adopt, detach, lan
 from meshd.errors import MeshdError, Unavailable
 from meshd.hosts import invitations, ownaddress, rollback
+from meshd.hosts.feature import HostsFeature
 from meshd.hosts.health import status_line, update_status_line
-from meshd.hosts.reload import reload
 from meshd.http import activation
 from meshd.http.activation import PassedSockets
 from meshd.kernel.namespace import Namespace
@@ -126,23 +126,21 @@ async def _serve(daemon: startup.Daemon, facts: HostFacts, passed: PassedSockets
         await _unless_disk_fails(features.hosts.own_record.publish, facts)
         await _unless_disk_fails(invitations.bind_earlier, cluster)
         cluster.gossip.underlay(facts.underlay_mtu)
-        await _unless_disk_fails(adopt.at_start, cluster)
-        await _unless_disk_fails(ledger.at_start, cluster)
+        await _unless_disk_fails(adopt.at_start, features.endpoints.ctx)
+        await _unless_disk_fails(ledger.at_start, cluster, features.policy.enforcer, features.policy.ledger)
         await ensure_bridge(cluster)
-        await _unless_disk_fails(detach.release_other_boots, cluster)
+        await _unless_disk_fails(detach.release_other_boots, cluster, features.addresses.former_addresses)
         features.kubernetes.enforcer.at_start()
-        await lan.sweep(cluster)  # delete devices left by interrupted attaches
+        await lan.sweep(cluster, features.endpoints.adoption)  # delete devices left by interrupted attaches
         await ports.recover(cluster)
         binding.keep_all_aux(cluster)
         api = await server.open_api(daemon.api.served, run_dir, passed.take("api"), watchdog.loop("api"))
         await nursery.start(api.serve)
         if cluster.settings.metrics.listen:
             nursery.start_soon(metricsport.serve, cluster, daemon.api.metrics_page)
-        cni_server, cni = await open_cni(
-            cluster, features.kubernetes.enforcer, run_dir, passed.take("cni"), watchdog.loop("cni")
-        )
+        cni_server, cni = await open_cni(features.cni.ctx, run_dir, passed.take("cni"), watchdog.loop("cni"))
         await nursery.start(cni_server.serve)
-        plugin = _docker(cluster, passed, watchdog)
+        plugin = _docker(features.docker.ctx, passed, watchdog)
         if plugin is not None:
             await nursery.start(plugin.run)
         dns = passed.take("dns")
@@ -164,13 +162,13 @@ async def _serve(daemon: startup.Daemon, facts: HostFacts, passed: PassedSockets
             config=str(cluster.source),
             endpoints=len(cluster.attachments),
         )
-        await notify_surely("READY=1", status_line(cluster))
+        await notify_surely("READY=1", status_line(cluster, features.hosts.mtu_watch))
         resolver = features.dns.resolver
         # Start DNS last, because indexing 100,000 names takes 0.25 s. Queries wait in the socket meanwhile.
         nursery.start_soon(resolver.run, dns)
         nursery.start_soon(watchdog.run, notify)
-        nursery.start_soon(update_status_line, cluster)
-        await _until_stopped(cluster)
+        nursery.start_soon(update_status_line, cluster, features.hosts.mtu_watch)
+        await _until_stopped(cluster, features.hosts)
         notify("STOPPING=1")
         await api.stop()
         await ports.stop(cluster)  # after the API has stopped, so that no request can add another port
@@ -185,7 +183,9 @@ async def _serve(daemon: startup.Daemon, facts: HostFacts, passed: PassedSockets
                 await undo()
             await cluster.reconciler.remove_rulesets()
         else:
-            await handover.at_stop(cluster)
+            await handover.at_stop(
+                cluster, features.policy.enforcer, features.policy.ledger, features.policy.handover
+            )
             await cluster.reconciler.release_forwarding()
         nursery.cancel_scope.cancel()
 
@@ -212,8 +212,9 @@ async def _unless_disk_fails(step: Callable[..., Awaitable[object]], *args: obje
         log.warning("start", error=error.what)
 
 
-def _docker(cluster: Cluster, passed: PassedSockets, watchdog: Watchdog) -> DockerServer | None:
+def _docker(docker_ctx: DockerContext, passed: PassedSockets, watchdog: Watchdog) -> DockerServer | None:
     """Create the server for Docker's plugin socket, unless the configuration disables it."""
+    cluster = docker_ctx.cluster
     path = cluster.settings.host.docker_plugin_socket
     if not path:
         return None
@@ -224,18 +225,18 @@ def _docker(cluster: Cluster, passed: PassedSockets, watchdog: Watchdog) -> Dock
         cluster.alarms.update(NO_DOCKER, NO_DOCKER(why, hint, remedy=remedy) if why else None)
 
     # At boot, dockerd's first requests arrive before the task that starts the helper. They must wait for it.
-    cluster.part(DnsProxies).expected = True
-    return DockerServer(cluster, path, passed.take("docker"), troubled, watchdog.loop("docker"))
+    docker_ctx.dns_proxies.expected = True
+    return DockerServer(docker_ctx, path, passed.take("docker"), troubled, watchdog.loop("docker"))
 
 
-async def _until_stopped(cluster: Cluster) -> None:
+async def _until_stopped(cluster: Cluster, hosts: HostsFeature) -> None:
     """Wait for SIGTERM, SIGINT or `meshctl leave`. After a signal, containers stay connected."""
 
     async def signalled(scope: trio.CancelScope) -> None:
         with trio.open_signal_receiver(signal.SIGTERM, signal.SIGINT, signal.SIGHUP) as signals:
             async for number in signals:
                 if number == signal.SIGHUP:
-                    nursery.start_soon(_hup, cluster)  # in its own task, so a reload cannot delay a stop
+                    nursery.start_soon(_hup, hosts)  # in its own task, so a reload cannot delay a stop
                     continue
                 log.info("stopping", signal=signal.Signals(number).name)
                 cluster.node.restarting(cluster.now(), RESTART_ANNOUNCED_S)
@@ -251,11 +252,11 @@ async def _until_stopped(cluster: Cluster) -> None:
         nursery.cancel_scope.cancel()
 
 
-async def _hup(cluster: Cluster) -> None:
+async def _hup(hosts: HostsFeature) -> None:
     """Reload the configuration and report progress to the service manager (sd_notify(3))."""
     notify("RELOADING=1", f"MONOTONIC_USEC={time.monotonic_ns() // 1000}")
     try:
-        await reload(cluster)
+        await hosts.reload()
     except MeshdError as error:
         log.error("not reloaded: nothing was changed", error=error.what, hint=error.hint)
     notify("READY=1")

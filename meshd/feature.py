@@ -1,6 +1,5 @@
 """How a package declares what it adds to the daemon. features.py builds all features."""
 
-from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, ClassVar, Generic, NamedTuple, TypeVar
 
@@ -22,7 +21,7 @@ class Metric(NamedTuple, Generic[F]):
     counter: bool = False  # otherwise it is a gauge
 
 
-class Feature(ABC):
+class Feature:
     """The state, hooks, HTTP routes and metrics that one package adds to the daemon.
 
     The constructor takes everything that the feature uses, and creates its state without any I/O. Routes and
@@ -33,6 +32,6 @@ class Feature(ABC):
     """A handler's parameters before ``call`` receive the feature's attributes of the same names."""
     metrics: ClassVar[Sequence[Metric[Any]]] = ()
 
-    @abstractmethod
     def hooks(self) -> Iterator[Hooks]:
         """Yield the functions that the daemon calls. A large feature yields one ``Hooks`` per job."""
+        yield from ()

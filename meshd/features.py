@@ -5,6 +5,7 @@ from typing import NamedTuple
 
 from meshd.addresses.feature import AddressesFeature
 from meshd.bridges.feature import BridgesFeature
+from meshd.cni.feature import CniFeature
 from meshd.diagnose.feature import DiagnoseFeature
 from meshd.dns.feature import DnsFeature
 from meshd.docker.feature import DockerFeature
@@ -17,6 +18,7 @@ from meshd.kubernetes.feature import KubernetesFeature
 from meshd.monitor.feature import MonitorFeature
 from meshd.networks.feature import NetworksFeature
 from meshd.networks.grant_requests import GrantRequests
+from meshd.plan.served import Served
 from meshd.policy.feature import PolicyFeature
 from meshd.runtime import eventlog
 from meshd.runtime.cluster import Cluster
@@ -53,6 +55,7 @@ class Features(NamedTuple):
     kubernetes: KubernetesFeature
     diagnose: DiagnoseFeature
     docker: DockerFeature
+    cni: CniFeature
 
 
 FEATURES: tuple[type[Feature], ...] = tuple(Features.__annotations__.values())
@@ -62,25 +65,46 @@ FEATURES: tuple[type[Feature], ...] = tuple(Features.__annotations__.values())
 def build(cluster: Cluster, seeds: Seeds) -> Features:
     """Create the features of one daemon. A feature can only use objects that were created before it."""
     grant_requests, cluster_lock = GrantRequests(cluster), ClusterLock(cluster)
+    served = Served()  # the services feature writes it; earlier features must respect its addresses and ports
     events = EventsFeature(cluster)
     networks = NetworksFeature(cluster, grant_requests, cluster_lock)
-    addresses = AddressesFeature(cluster, grant_requests)
+    addresses = AddressesFeature(cluster, grant_requests, served)
     dns = DnsFeature(cluster)
-    endpoints = EndpointsFeature(
-        cluster, grant_requests, addresses.confirmations, addresses.former_addresses, dns.resolver
-    )
-    monitor = MonitorFeature(cluster)
-    hosts = HostsFeature(cluster, seeds, grant_requests, monitor.prober)
+    endpoints = EndpointsFeature(cluster, addresses.ctx, addresses.former_addresses, dns.resolver)
+    monitor = MonitorFeature(cluster, served)
+    hosts = HostsFeature(cluster, seeds, endpoints.ctx, monitor.prober)
     bridges = BridgesFeature(cluster)
     services = ServicesFeature(
-        cluster, grant_requests, cluster_lock, dns.resolver, endpoints.propagation, monitor.prober
+        cluster,
+        addresses.ctx,
+        cluster_lock,
+        dns.resolver,
+        endpoints.propagation,
+        monitor.prober,
     )
     feeds = FeedsFeature(cluster, services.service_table, dns.resolver)
-    policy = PolicyFeature(cluster, dns.resolver, endpoints.adoption, services.data_plane)
+    policy = PolicyFeature(
+        cluster,
+        cluster_lock,
+        dns.resolver,
+        dns.static_names,
+        endpoints.adoption,
+        services.ctx,
+        services.declarations,
+    )
     kubernetes = KubernetesFeature(cluster)
     diagnose = DiagnoseFeature(cluster)
-    docker = DockerFeature(cluster)
+    docker = DockerFeature(
+        cluster,
+        endpoints.ctx,
+        cluster_lock,
+        dns.resolver,
+        endpoints.propagation,
+        services.service_table,
+        policy.policies,
+    )
+    cni = CniFeature(cluster, endpoints.ctx, dns.resolver, kubernetes.enforcer)
     return Features(
         events, networks, addresses, dns, endpoints, monitor, hosts, bridges, services, feeds, policy,
-        kubernetes, diagnose, docker,
+        kubernetes, diagnose, docker, cni,
     )  # fmt: skip

@@ -20,9 +20,7 @@ from meshd import __version__
 from meshd.alarms import AlarmKind
 from meshd.api.feature import ApiFeature
 from meshd.config import Settings, own_name
-from meshd.endpoints.adopt import undecided
 from meshd.endpoints.adoption import Adoption
-from meshd.endpoints.voided import Voided
 from meshd.errors import ConfigError, Expelled, StateError
 from meshd.features import Features, build
 from meshd.hosts import admission_checks, duplicate_id, leave, ownaddress, queries
@@ -216,9 +214,7 @@ def _drivers(host: Host, place: Sockets, watch: Watch, watchdog: Watchdog, clust
 
     reconciler = Reconciler(
         namespace, watch, cluster.view,
-        deletions_allowed=lambda: (
-            node.in_sync(cluster.now()) and not cluster.part(Voided).records and not undecided(cluster)
-        ),
+        deletions_allowed=cluster.deletions_allowed,
         report=cluster.hooks.on_event,
         tunnels=Tunnels(wireguard, who.host, cluster.mark, cluster.tunnel),
         loop=watchdog.loop("netlink"),

@@ -2,6 +2,7 @@
 
 from collections.abc import Iterable, Iterator, Sequence
 
+from meshd.addresses.context import AddressContext
 from meshd.addresses.space import transfer
 from meshd.errors import MeshdError, Unavailable
 from meshd.messages import BlockAnswer, Held, Hold, News, SubnetAsk
@@ -19,21 +20,23 @@ requesting host is expected to have the older ones.
 REFUSAL_MAX_CHARS = 200  # the longest refusal text that messages.BlockAnswer can carry
 
 
-async def answer_for(cluster: Cluster, asker: HostId, ask: Ask) -> BlockAnswer:
+async def answer_for(ctx: AddressContext, asker: HostId, ask: Ask) -> BlockAnswer:
     """Grant another host's request for a block or subnet, or return the reason for refusing it."""
+    cluster = ctx.cluster
     try:
         if asker == cluster.me or asker not in cluster.members:
             raise Unavailable("addresses and subnets can only be granted to another member of the cluster")
         if isinstance(ask, SubnetAsk):
             return BlockAnswer(ask.request, (await add_for(cluster, ask),))
-        return BlockAnswer(ask.request, tuple(await transfer(cluster, asker, ask)))
+        return BlockAnswer(ask.request, tuple(await transfer(ctx, asker, ask)))
     except MeshdError as error:
         return BlockAnswer(ask.request, (), error.what[:REFUSAL_MAX_CHARS])
 
 
-async def answer(cluster: Cluster, peer: HostId, ask: Ask) -> None:
+async def answer(ctx: AddressContext, peer: HostId, ask: Ask) -> None:
     """Answer a peer's request for a block or subnet."""
-    answer = await answer_for(cluster, peer, ask)
+    cluster = ctx.cluster
+    answer = await answer_for(ctx, peer, ask)
     namings = _namings(cluster, (item.id for item in answer.grants))
     cluster.send(peer, [*map(news, _last_at(cluster, answer.grants)), *namings, answer])
 

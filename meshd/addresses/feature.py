@@ -5,11 +5,13 @@ from functools import partial
 
 from meshd.addresses import answers, space
 from meshd.addresses.confirmations import Confirmations
+from meshd.addresses.context import AddressContext
 from meshd.addresses.former import FormerAddresses
 from meshd.feature import Feature
 from meshd.messages import BlockAsk, Held, Hold, SubnetAsk
 from meshd.model import Kind
 from meshd.networks.grant_requests import GrantRequests
+from meshd.plan.served import Served
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.hooks import Hooks, Job
 from meshd.state.store import Change
@@ -18,11 +20,12 @@ from meshd.state.store import Change
 class AddressesFeature(Feature):
     """Keeps this host supplied with address blocks, and gives blocks to other hosts."""
 
-    def __init__(self, cluster: Cluster, grant_requests: GrantRequests) -> None:
+    def __init__(self, cluster: Cluster, grant_requests: GrantRequests, served: Served) -> None:
         self.cluster = cluster
         self.grant_requests = grant_requests
         self.confirmations = Confirmations(cluster.me, cluster.grants)
         self.former_addresses = FormerAddresses(cluster)
+        self.ctx = AddressContext(cluster, grant_requests, self.confirmations, served)
 
     def hooks(self) -> Iterator[Hooks]:
         """Answer other hosts' requests for blocks, and follow the grants."""
@@ -39,17 +42,16 @@ class AddressesFeature(Feature):
                 cluster.grants.provisional.add(change.key.id)
 
         yield Hooks(
-            parts=[confirmations, self.former_addresses],
             index={
                 Kind.GRANT: grant_changed,
                 Kind.TAKEOVER: takeover_changed,
                 Kind.FORMER_ADDRESS: self.former_addresses.changed,
             },
             on_message={
-                BlockAsk: partial(cluster.background, answers.answer, cluster),
-                SubnetAsk: partial(cluster.background, answers.answer, cluster),
-                Hold: partial(cluster.background, answers.vouch, cluster),
+                BlockAsk: cluster.in_background(partial(answers.answer, self.ctx)),
+                SubnetAsk: cluster.in_background(partial(answers.answer, self.ctx)),
+                Hold: cluster.in_background(partial(answers.vouch, cluster)),
                 Held: confirmations.heard,
             },
-            jobs=[Job(partial(space.prefetch_blocks, cluster), needs_sync=True)],
+            jobs=[Job(partial(space.prefetch_blocks, cluster, self.grant_requests), needs_sync=True)],
         )

@@ -11,10 +11,11 @@ import msgspec
 
 from meshd import shell
 from meshd.addresses.confirmations import Confirmations
+from meshd.addresses.context import AddressContext
 from meshd.config import GRANT_DEPTH_MAX_ONE
 from meshd.errors import BadRequest, Conflict, Unavailable
 from meshd.model import EndpointId, HostId, Item, NetworkId
-from meshd.networks.grant_requests import GrantRequests, Refusal
+from meshd.networks.grant_requests import Refusal
 from meshd.networks.networks import book_for, check_gives_addresses
 from meshd.networks.peer_waits import not_taken_over
 from meshd.runtime.cluster import Cluster
@@ -32,11 +33,16 @@ HOSTS_NAMED = 3  # the most hosts that one error message lists
 class Recipient(NamedTuple):
     """The endpoint for which addresses are being reserved."""
 
-    cluster: Cluster
+    ctx: AddressContext
     network: Item
     layout: Layout
     endpoint: EndpointId = b""
     mine: Set[EndpointId] = frozenset()  # endpoints whose addresses count as free for this recipient
+
+    @property
+    def cluster(self) -> Cluster:
+        """The cluster in which the addresses are reserved."""
+        return self.ctx.cluster
 
 
 async def reserve(to: Recipient, want: int | None = None) -> int:
@@ -75,7 +81,7 @@ async def reserve_exactly(to: Recipient, space: IndexSpace, want: int) -> int:
         if isinstance(found, int):
             return found
         if isinstance(found, Unconfirmed):
-            await wait(to.cluster, found)
+            await wait(to.cluster, to.ctx.confirmations, found)
         elif found.owners[0] in to.cluster.forgotten:
             raise not_taken_over(to.cluster, f"{found.what}, which was forgotten")
         # Skip an owner that seems to be down, but only on the first attempt. On later attempts, the previous
@@ -85,17 +91,15 @@ async def reserve_exactly(to: Recipient, space: IndexSpace, want: int) -> int:
         if isinstance(found, NeedBlock) and found.owners[0] not in tried:
             # No other host can grant the index, so a refusal by its owner is raised to the caller.
             tried.add(found.owners[0])
-            given = await to.cluster.part(GrantRequests).block(
+            given = await to.ctx.grant_requests.block(
                 found.owners[0], space.network, found.size, want, proof=given
             )
     return _index(_take(to, space, tried, want))
 
 
-async def wait(cluster: Cluster, unconfirmed: Unconfirmed) -> None:
+async def wait(cluster: Cluster, confirmations: Confirmations, unconfirmed: Unconfirmed) -> None:
     """Wait for this host's blocks to be confirmed. Raises Unavailable naming the missing confirmers."""
-    missing = sorted(
-        map(cluster.host_name, await cluster.part(Confirmations).settled(cluster, unconfirmed.grants))
-    )
+    missing = sorted(map(cluster.host_name, await confirmations.settled(cluster, unconfirmed.grants)))
     if missing:
         named = ", ".join(missing[:HOSTS_NAMED]) + (", ..." if missing[HOSTS_NAMED:] else "")
         raise Unavailable(
@@ -124,16 +128,14 @@ async def _reserve_any(to: Recipient, space: IndexSpace) -> int:
                 if isinstance(found, Unconfirmed):
                     unconfirmed = None
                     try:
-                        await wait(cluster, found)
+                        await wait(cluster, to.ctx.confirmations, found)
                     except Unavailable as error:
                         unconfirmed = error
                         tried.add(cluster.me)
                     continue
                 owner = found.owners[0]
                 try:
-                    given = await cluster.part(GrantRequests).block(
-                        owner, network, found.size, near=space.start
-                    )
+                    given = await to.ctx.grant_requests.block(owner, network, found.size, near=space.start)
                 except Unavailable as error:
                     given = []
                     refusals += [error] if isinstance(error, Refusal) else []

@@ -150,7 +150,7 @@ def _check(to: Recipient, ip: bytes) -> None:
             f"{told} cannot be assigned to an endpoint: it is {reason}", "choose another address"
         )
     for id_ in to.cluster.usage.of(to.network.id).holders.get(number(to.layout, ip), ()):
-        if (service := to.cluster.served.services.get(id_)) is not None:
+        if (service := to.ctx.served.services.get(id_)) is not None:
             raise Conflict(f"{told} is the address of service {service.name}", "choose another address")
     holders = [id_ for id_ in who_has(to.cluster, to.network, ip) if id_ not in to.mine]
     if holders:

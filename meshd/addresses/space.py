@@ -8,6 +8,7 @@ from contextlib import suppress
 from functools import partial
 
 from meshd.addresses import split
+from meshd.addresses.context import AddressContext
 from meshd.addresses.obtain import unreachable, wait
 from meshd.config import BLOCK_SHARE
 from meshd.errors import Unavailable
@@ -25,13 +26,13 @@ from meshd.state.addresses.layout import IndexSpace, Layout
 from meshd.state.addresses.singles import SingleSpace, singles_of, space_of
 
 
-def fetch_ahead(cluster: Cluster, network: Item) -> None:
+def fetch_ahead(cluster: Cluster, grant_requests: GrantRequests, network: Item) -> None:
     """Fetch another block in the background if few addresses are left, so that an attach rarely waits."""
     if not is_local(network) and any(map(_low(cluster), Layout.of(network).spaces)):
-        cluster.background(fetch, cluster, network.id)
+        cluster.background(fetch, cluster, grant_requests, network.id)
 
 
-def prefetch_blocks(cluster: Cluster) -> None:
+def prefetch_blocks(cluster: Cluster, grant_requests: GrantRequests) -> None:
     """Fetch a block, in the background, for each network in which this host owns none. Call periodically.
 
     The host's first attach then does not depend on another host being up. Networks too small to give every
@@ -44,14 +45,14 @@ def prefetch_blocks(cluster: Cluster) -> None:
         if is_local(item) or facts(item).removing or cluster.grants.owned(item.id, cluster.me):
             continue
         if any(space.auto[1] - space.auto[0] >= BLOCK_SHARE * hosts for space in Layout.of(item).spaces):
-            cluster.background(fetch, cluster, item.id)
+            cluster.background(fetch, cluster, grant_requests, item.id)
 
 
 def _low(cluster: Cluster) -> Callable[[IndexSpace], bool]:
     return lambda space: low_water(space, cluster.grants, cluster.usage, cluster.me, cluster.now())
 
 
-async def fetch(cluster: Cluster, network_id: NetworkId) -> None:
+async def fetch(cluster: Cluster, grant_requests: GrantRequests, network_id: NetworkId) -> None:
     """Ask other live hosts for an address block until a host grants one.
 
     The host that can grant the most addresses is asked first.
@@ -61,7 +62,7 @@ async def fetch(cluster: Cluster, network_id: NetworkId) -> None:
     item = cluster.store.get(Kind.NETWORK, network_id)
     if item is None or item.dead:
         return
-    away, requests = {cluster.me, *unreachable(cluster, network_id)}, cluster.part(GrantRequests)
+    away = {cluster.me, *unreachable(cluster, network_id)}
     with cluster.locks.fetching(network_id) as first:
         if not first:
             return
@@ -71,24 +72,27 @@ async def fetch(cluster: Cluster, network_id: NetworkId) -> None:
                     if holding.owner in away or not holding.givable:
                         continue
                     with suppress(Unavailable):
-                        if await requests.block(holding.owner, network_id, space.size, near=space.start):
+                        if await grant_requests.block(
+                            holding.owner, network_id, space.size, near=space.start
+                        ):
                             return
 
 
-async def transfer(cluster: Cluster, asker: HostId, ask: BlockAsk) -> list[Item]:
+async def transfer(ctx: AddressContext, asker: HostId, ask: BlockAsk) -> list[Item]:
     """Grant some of this host's addresses to ``asker``, and return the grants. Raises Unavailable, Conflict.
 
     This host stops using the addresses as soon as it has chosen them, and writes the grants to disk before it
     answers. If the answer is lost, ``asker`` gets the addresses late, but they are never granted twice.
     """
+    cluster = ctx.cluster
     await check_fresh(cluster)
     space = await _asked(cluster, ask)
-    if ask.exact and ask.size == 1 and (grant := await split.split_for(cluster, ask.network, ask.start)):
+    if ask.exact and ask.size == 1 and (grant := await split.split_for(ctx, ask.network, ask.start)):
         return [grant]
     try:
         grants = _cut(cluster, space, asker, ask)
     except Unconfirmed as unconfirmed:
-        await wait(cluster, unconfirmed)
+        await wait(cluster, ctx.confirmations, unconfirmed)
         grants = _cut(cluster, space, asker, ask)
     for grant in grants:
         cluster.grants.add(grant)

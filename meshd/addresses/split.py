@@ -7,6 +7,7 @@ sends the requests and waits.
 
 from meshd import shell
 from meshd.addresses import obtain
+from meshd.addresses.context import AddressContext
 from meshd.addresses.obtain import Recipient
 from meshd.errors import AddressInUse, Unavailable
 from meshd.model import ID_BYTES, EndpointId, HostId, Item, NetworkId, text_ip
@@ -46,7 +47,7 @@ async def _own(to: Recipient, ip: bytes) -> None:
     single = space_of(to.network.id, to.layout.name, place, text_ip(ip))
     try:
         if cluster.grants.genesis(single.network) is None:
-            await _begin(cluster, to.network.id, place)
+            await _begin(cluster, to.ctx.grant_requests, to.network.id, place)
         await obtain.reserve_exactly(to, single, place)
     except Unavailable as error:
         owner = cluster.grants.owner_of(single.network, place) or creator(cluster, to.network.id)
@@ -60,7 +61,7 @@ async def _own(to: Recipient, ip: bytes) -> None:
         raise Unavailable(error.what, hint) from None
 
 
-async def _begin(cluster: Cluster, network: NetworkId, place: int) -> None:
+async def _begin(cluster: Cluster, grant_requests: GrantRequests, network: NetworkId, place: int) -> None:
     """Obtain a network's root grant for singly allocated addresses (``write_root``) from its creator.
 
     The same request asks for one such address, which the number ``place`` identifies.
@@ -77,7 +78,7 @@ async def _begin(cluster: Cluster, network: NetworkId, place: int) -> None:
     elif host in cluster.forgotten:
         raise not_taken_over(cluster, f"host {cluster.host_name(host)} created the network and was forgotten")
     elif host in cluster.alive():
-        await cluster.part(GrantRequests).block(host, singles_of(network), 1, place)
+        await grant_requests.block(host, singles_of(network), 1, place)
     else:
         name = cluster.host_name(host)
         raise Unavailable(
@@ -108,7 +109,7 @@ async def _split(to: Recipient, index: int) -> None:
         if not holders or owner is None or owner == cluster.me:
             await _split_here(to, index, using)
         elif owner in cluster.alive():
-            await cluster.part(GrantRequests).block(owner, network, 1, index)
+            await to.ctx.grant_requests.block(owner, network, 1, index)
         else:
             name = cluster.host_name(owner)
             what = f"{told} belong to host {name}, which is not alive"
@@ -122,7 +123,9 @@ async def _split(to: Recipient, index: int) -> None:
         raise Unavailable(f"{told} cannot be allocated separately", "choose another address")
     grant = cluster.grants.grant(key)
     if grant is not None and grant.donor != cluster.me and not cluster.grants.valid(key):
-        await obtain.wait(cluster, Unconfirmed(told, [key], "were split for separate allocation"))
+        await obtain.wait(
+            cluster, to.ctx.confirmations, Unconfirmed(told, [key], "were split for separate allocation")
+        )
 
 
 async def _split_here(to: Recipient, index: int, using: dict[EndpointId, bytes]) -> None:
@@ -158,12 +161,13 @@ def _only(to: Recipient, id_: EndpointId, index: int) -> bytes:
     return found[0]
 
 
-async def split_for(cluster: Cluster, network: NetworkId, index: int) -> Item | None:
+async def split_for(ctx: AddressContext, network: NetworkId, index: int) -> Item | None:
     """Handle a peer's request for an index of which an endpoint uses only one address (IPv4 or IPv6).
 
     The index is split, so that its other address can be allocated separately. Returns the grant that records
     the split, or None if no such endpoint exists and the index is not split. Raises Conflict, Unavailable.
     """
+    cluster = ctx.cluster
     if network not in cluster.networks:
         return None
     holders, singles = cluster.usage.of(network).holders.get(index, ()), singles_of(network)
@@ -174,7 +178,7 @@ async def split_for(cluster: Cluster, network: NetworkId, index: int) -> Item | 
     async with cluster.locks.splitting(network, index):
         if split_grant(cluster.grants, network, index) is None:
             item = by_id(cluster, network)
-            await _split(Recipient(cluster, item, Layout.of(item)), index)
+            await _split(Recipient(ctx, item, Layout.of(item)), index)
     key = split_grant(cluster.grants, network, index)
     grant = None if key is None else cluster.grants.grant(key)
     return None if grant is None else grant_item(grant)

@@ -30,7 +30,7 @@ class Api:
     async def handle(self, request: Request) -> Response:
         """Handle one request. Raises MeshdError. Changes and denied requests go to the audit log."""
         started = trio.current_time()
-        route, part = find_route(request.method, request.path)
+        route, path_value = find_route(request.method, request.path)
 
         def record(result: str, error: str = "") -> None:
             if route.verb:
@@ -40,7 +40,7 @@ class Api:
 
         try:
             self._authorise(route, request)
-            response = await route.answer(self._feature_of[route], Call(self.cluster, request, part))
+            response = await route.answer(self._feature_of[route], Call(self.cluster, request, path_value))
         except MeshdError as error:
             record(error.code, error.what)
             raise

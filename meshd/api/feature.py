@@ -17,6 +17,7 @@ from meshd.feature import Feature, Metric
 from meshd.features import Features
 from meshd.hosts.expiry import Expiry
 from meshd.hosts.health import health, problems
+from meshd.hosts.mtuwatch import MtuWatch
 from meshd.networks import networks
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.eventlog import EventLog
@@ -30,7 +31,7 @@ METRICS: tuple[Metric["ApiFeature"], ...] = (
     Metric("endpoints", "Number of endpoints on all hosts.", lambda api: len(api.cluster.endpoints)),
     Metric("local_endpoints", "Number of endpoints on this host.", lambda api: len(api.cluster.attachments)),
     Metric("health_findings", "Number of health warnings in `meshctl status`.",
-           lambda api: len(health(api.cluster))),
+           lambda api: len(health(api.cluster, api.mtu_watch))),
     Metric("kernel_missing", "Number of kernel objects that should exist but do not.",
            lambda api: api.cluster.reconciler.counts()["missing"]),
     Metric("kernel_stale", "Number of kernel objects that exist but should not.",
@@ -69,7 +70,7 @@ METRICS: tuple[Metric["ApiFeature"], ...] = (
            "Unix time at which this host first saw each failed host as failed.",
            lambda api: failed_since(api.cluster, api.expiry), ("host",)),
     Metric("alarm", "1 for each active alarm. `meshctl doctor` explains them.",
-           lambda api: {alarm.kind.code: 1 for alarm in problems(api.cluster)}, ("kind",)),
+           lambda api: {alarm.kind.code: 1 for alarm in problems(api.cluster, api.mtu_watch)}, ("kind",)),
     Metric("network_endpoints", "Number of this host's endpoints on each network.",
            lambda api: endpoints_here(api.cluster), ("network",)),
 )  # fmt: skip
@@ -85,11 +86,18 @@ class ApiFeature(Feature):
         self.cluster: Cluster = cluster
         self.event_log: EventLog = features.events.event_log
         self.expiry: Expiry = features.hosts.expiry
+        self.resolver = features.dns.resolver
+        self.mtu_watch: MtuWatch = features.hosts.mtu_watch
+        self.offload = features.hosts.offload
+        self.service_table = features.services.service_table
         self.served: tuple[Feature, ...] = (self, *features)
         self.metrics_page = MetricsPage(self.served)
 
     def hooks(self) -> Iterator[Hooks]:
         """Answer other hosts' requests for this host's diagnostic files."""
-        yield Hooks(
-            queries=[report.QUERY.answered_by(lambda _: report.texts(self.cluster, self.metrics_page))]
+        yield Hooks(queries=[report.QUERY.answered_by(self._report)])
+
+    async def _report(self, _: None) -> dict[str, str]:
+        return await report.texts(
+            self.cluster, self.resolver, self.mtu_watch, self.offload, self.service_table, self.metrics_page
         )

@@ -9,23 +9,34 @@ from meshd.api.metrics import MetricsPage
 from meshd.api.status import status
 from meshd.diagnose import doctor
 from meshd.diagnose.routes import diff
+from meshd.dns.server import Resolver
 from meshd.endpoints.views import EndpointFilter, endpoints
 from meshd.hosts import queries, ringkeys
+from meshd.hosts.checksums import Offload
+from meshd.hosts.mtuwatch import MtuWatch
 from meshd.hosts.views import members
 from meshd.model import HostId
 from meshd.networks.views import all_networks
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.query import Query
+from meshd.services.table import ServiceTable
 
 TEXT_MAX_CHARS = 1024 * 1024
 QUERY = Query("report", NoneType, dict[str, str], timeout_s=doctor.EXAMINE.timeout_s)
 
 
-async def texts(cluster: Cluster, metrics_page: MetricsPage) -> dict[str, str]:
+async def texts(
+    cluster: Cluster,
+    resolver: Resolver,
+    mtu_watch: MtuWatch,
+    offload: Offload,
+    service_table: ServiceTable,
+    metrics_page: MetricsPage,
+) -> dict[str, str]:
     """Return this host's diagnostic files by name. They omit other hosts' endpoints."""
     here = EndpointFilter(hosts=frozenset({cluster.me}))
     documents: dict[str, object] = {
-        "status": status(cluster),
+        "status": status(cluster, mtu_watch, offload, service_table),
         "members": members(cluster),
         "networks": all_networks(cluster),
         "diff": await diff(cluster),
@@ -35,7 +46,7 @@ async def texts(cluster: Cluster, metrics_page: MetricsPage) -> dict[str, str]:
         "settings": cluster.settings,
     }
     found = {f"{name}.json": _pretty(msgspec.json.encode(value)) for name, value in documents.items()}
-    found["endpoints.json"] = _pretty(await endpoints(cluster, here))
+    found["endpoints.json"] = _pretty(await endpoints(cluster, resolver, here))
     found["metrics.txt"] = (await metrics_page.response()).body.decode()
     found["firewall.txt"] = await cluster.reconciler.in_kernel_thread(cluster.kernel.ruleset)
     return {name: text[:TEXT_MAX_CHARS] for name, text in found.items()}

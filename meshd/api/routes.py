@@ -13,9 +13,13 @@ from meshd.api.metrics import MetricsPage
 from meshd.api.status import StatusShape, status
 from meshd.diagnose.routes import ALL_HOSTS
 from meshd.features import FEATURES
+from meshd.hosts.checksums import Offload
+from meshd.hosts.mtuwatch import MtuWatch
 from meshd.http.exchange import NDJSON, Response
 from meshd.http.route import SWITCH, Call, Content, Query, Route, json_response
+from meshd.runtime.cluster import Cluster
 from meshd.runtime.events import Event, EventBus
+from meshd.services.table import ServiceTable
 
 FOLLOW = Query("follow", "1 keeps the response open and streams new events.", SWITCH)
 
@@ -39,9 +43,11 @@ class EventShape(msgspec.Struct, frozen=True):
     kind: str
 
 
-async def _get_health(call: Call) -> Annotated[Response, Content(ReadyShape, statuses=(200, 503))]:
+async def _get_health(
+    cluster: Cluster, call: Call
+) -> Annotated[Response, Content(ReadyShape, statuses=(200, 503))]:
     """Check whether the daemon has finished starting."""
-    ready = call.cluster.ready
+    ready = cluster.ready
     return json_response(ReadyShape(ready), 200 if ready else 503)
 
 
@@ -62,14 +68,16 @@ async def _get_version(call: Call) -> VersionShape:
     return VersionShape(__version__)
 
 
-async def _get_status(call: Call) -> StatusShape:
+async def _get_status(
+    cluster: Cluster, mtu_watch: MtuWatch, offload: Offload, service_table: ServiceTable, call: Call
+) -> StatusShape:
     """Get a summary of this host, the cluster and current problems."""
-    return status(call.cluster)
+    return status(cluster, mtu_watch, offload, service_table)
 
 
-async def _list_events(call: Call) -> Annotated[Response, Content(EventShape, NDJSON)]:
+async def _list_events(cluster: Cluster, call: Call) -> Annotated[Response, Content(EventShape, NDJSON)]:
     """List recent events, one JSON object per line."""
-    bus = call.cluster.events
+    bus = cluster.events
     if not call.switch("follow"):
         return Response(body=b"".join(map(_line, bus.kept())), content_type=NDJSON)
     return Response(stream=_follow(bus), content_type=NDJSON)
@@ -85,10 +93,10 @@ async def _follow(bus: EventBus) -> AsyncGenerator[bytes, None]:
             yield _line(event)
 
 
-async def _get_report(call: Call) -> dict[str, dict[str, str]]:
+async def _get_report(cluster: Cluster, call: Call) -> dict[str, dict[str, str]]:
     """Collect diagnostic files, by host name and file name. They contain no keys."""
-    hosts = call.cluster.alive() if call.switch("all") else [call.cluster.me]
-    return await report.collect(call.cluster, hosts)
+    hosts = cluster.alive() if call.switch("all") else [cluster.me]
+    return await report.collect(cluster, hosts)
 
 
 OWN_ROUTES = (

@@ -8,6 +8,7 @@ from meshd import __version__
 from meshd.hosts.admission_checks import JoinRefusal, join_refusal
 from meshd.hosts.checksums import Offload
 from meshd.hosts.health import health
+from meshd.hosts.mtuwatch import MtuWatch
 from meshd.model import text_id
 from meshd.networks import networks
 from meshd.runtime.cluster import Cluster
@@ -96,7 +97,9 @@ class StatusShape(msgspec.Struct, frozen=True):
     services: int
 
 
-def status(cluster: Cluster) -> StatusShape:
+def status(
+    cluster: Cluster, mtu_watch: MtuWatch, offload: Offload, service_table: ServiceTable
+) -> StatusShape:
     """Summarise this host, the cluster and the kernel."""
     me = cluster.members[cluster.me]
     states = Counter(found.state for found in cluster.members.values())
@@ -111,20 +114,19 @@ def status(cluster: Cluster) -> StatusShape:
         endpoints=len(cluster.endpoints),
         kernel=KernelShape(not missing and not stale, missing, stale),
         keys=KeysShape(f"{cluster.node.sealer.keyring.primary.id:04x}"),
-        health=health(cluster),
+        health=health(cluster, mtu_watch),
         join_refusal=join_refusal(cluster),
         version=__version__,
         loop=LoopShape(
             round(cluster.lag.last_s * 1000, 3), round(cluster.lag.worst_s(cluster.now()) * 1000, 3)
         ),
-        offload=_offload(cluster),
+        offload=_offload(cluster, offload),
         encryption=cluster.reconciler.tunnels.by,
-        services=len(cluster.part(ServiceTable)),
+        services=len(service_table),
     )
 
 
-def _offload(cluster: Cluster) -> list[OffloadShape]:
-    offload = cluster.part(Offload)
+def _offload(cluster: Cluster, offload: Offload) -> list[OffloadShape]:
     devices, result, detail = offload.devices, offload.outcome, offload.detail(cluster.host_name)
     where = {True: "card", False: "kernel"}
     return [

@@ -4,43 +4,46 @@ from meshd.bridges import bridges, views
 from meshd.bridges import ports as bridgeports
 from meshd.bridges.views import BridgePortAdded, BridgeShape
 from meshd.http.route import NOTHING, REMOVED, Call, EmptyShape, Made, Query, RemovedShape, Route
+from meshd.runtime.cluster import Cluster
 
 BRIDGE = Query("bridge", "The bridge that the interface is a port of.", required=True)
 
 
-async def _list_bridges(call: Call) -> list[BridgeShape]:
+async def _list_bridges(cluster: Cluster, call: Call) -> list[BridgeShape]:
     """List this host's LAN bridges."""
-    return [views.bridge(found) for found in await bridges.every(call.cluster)]
+    return [views.bridge(found) for found in await bridges.every(cluster)]
 
 
-async def _create_bridge(call: Call, body: bridges.BridgeRequest) -> Made[BridgeShape]:
+async def _create_bridge(cluster: Cluster, call: Call, body: bridges.BridgeRequest) -> Made[BridgeShape]:
     """Create a LAN bridge on this host."""
-    found, new = await bridges.create(call.cluster, body)
+    found, new = await bridges.create(cluster, body)
     return Made(views.bridge(found), new)
 
 
-async def _remove_bridge(call: Call) -> RemovedShape:
+async def _remove_bridge(cluster: Cluster, call: Call) -> RemovedShape:
     """Remove a LAN bridge that has no ports."""
-    await bridges.remove(call.cluster, call.part)
+    await bridges.remove(cluster, call.path_value)
     return REMOVED
 
 
-async def _add_bridge_port(call: Call, body: bridgeports.PortRequest) -> Made[BridgePortAdded]:
+async def _add_bridge_port(
+    cluster: Cluster, call: Call, body: bridgeports.PortRequest
+) -> Made[BridgePortAdded]:
     """Move an interface, with its addresses and routes, into a LAN bridge.
 
     The change is rolled back unless it is confirmed in time."""
-    added = await bridgeports.add(call.cluster, body)
+    added = await bridgeports.add(cluster, body)
     return Made(views.port_added(added), added.new)
 
 
-async def _confirm_bridge_port(call: Call, body: EmptyShape = NOTHING) -> BridgeShape:
+async def _confirm_bridge_port(cluster: Cluster, call: Call, body: EmptyShape = NOTHING) -> BridgeShape:
     """Confirm the port that was added last."""
-    return views.bridge(await bridgeports.confirm(call.cluster))
+    return views.bridge(await bridgeports.confirm(cluster))
 
 
-async def _remove_bridge_port(call: Call) -> RemovedShape:
+async def _remove_bridge_port(cluster: Cluster, call: Call) -> RemovedShape:
     """Take an interface out of a LAN bridge, and give it back its addresses and routes."""
-    await bridgeports.remove(call.cluster, call.request.query["bridge"], call.part)
+    await bridgeports.remove(cluster, call.request.query["bridge"], call.path_value)
     return REMOVED
 
 

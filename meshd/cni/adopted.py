@@ -40,14 +40,14 @@ def unclaimed(cluster: Cluster, config: Config) -> list[EndpointId]:
     return [id_ for id_ in adopted if endpoints[id_].network in meant]
 
 
-async def in_use_since_start(cluster: Cluster) -> set[EndpointId]:
+async def in_use_since_start(cluster: Cluster, adoption: Adoption) -> set[EndpointId]:
     """Return the endpoints whose records were loaded at start and whose containers are still running.
 
     CNI's GC may have to keep these endpoints, even if the runtime does not list them. A record restored from
     a backup can name an old container, while a newer container uses the device. That happens if the newer
     container requested the same address, and so got the same device name. Raises KernelError.
     """
-    inherited = cluster.part(Adoption).inherited
+    inherited = adoption.inherited
     same = {id_: at for id_, at in cluster.attachments.items() if inherited.get(id_) == at}
     ends = {at.host_if: at.parent_index for at in same.values()}
     ended = await cluster.reconciler.in_kernel_thread(cluster.kernel.ended, ends)

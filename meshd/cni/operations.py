@@ -8,8 +8,7 @@ interface in the container's namespace (adopted.py).
 
 import contextlib
 import ipaddress
-from collections.abc import Awaitable, Callable, Sequence
-from functools import partial
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -20,10 +19,12 @@ import trio
 from meshd.cni import adopted, chain, pod, ports, records, routes
 from meshd.cni import config as parse
 from meshd.cni.config import NETAVARK, AddRequest, CniRefusal, Code, Config
+from meshd.cni.context import CniContext
 from meshd.cni.keptlabels import KeptLabels
 from meshd.cni.records import CniCall
 from meshd.cni.requester import requester
 from meshd.cni.result import Configured, Interface, previous, result, says
+from meshd.dns.server import Resolver
 from meshd.endpoints import inherited, publish
 from meshd.endpoints.attach import attach, clear_strays
 from meshd.endpoints.detach import detach, detach_ahead, detach_all_ahead
@@ -34,7 +35,6 @@ from meshd.endpoints.views import EndpointView
 from meshd.errors import BadRequest, Conflict, KernelError, MeshdError, NotFound, StateError, Unavailable
 from meshd.http.exchange import Request, Response, audit
 from meshd.kernel.devices import inside
-from meshd.kubernetes.enforcer import PodEnforcer
 from meshd.model import Attachment, EndpointId, Network, text_id, text_ip, text_mac
 from meshd.networks import networks
 from meshd.plan.source_routing import Way
@@ -56,16 +56,14 @@ CODES: tuple[tuple[type[MeshdError], Code], ...] = (
     (KernelError, Code.KERNEL),
 )
 
-Operation = Callable[[Cluster, CniCall, Config], Awaitable[bytes]]
-
 
 class Cni:
     """Answers the CNI executable. ``run_dir`` holds the DELs that were queued while the daemon was down."""
 
-    def __init__(self, cluster: Cluster, enforcer: PodEnforcer, run_dir: Path, *, log: Any = None) -> None:
-        self.cluster = cluster
+    def __init__(self, ctx: CniContext, run_dir: Path, *, log: Any = None) -> None:
+        self._ctx = ctx
+        self.cluster = ctx.cluster
         self.run_dir = run_dir
-        self._operations: dict[str, Operation] = {"ADD": partial(_add, enforcer), **OPERATIONS}
         self._catching_up = trio.Lock()
         self._adding: dict[Owner, trio.CancelScope] = {}
         self.log = log if log is not None else _log
@@ -119,8 +117,8 @@ class Cni:
     async def answer(self, call: CniCall) -> bytes:
         """Run the requested operation. Raises MeshdError."""
         command = call.environment.get("CNI_COMMAND", "")
-        if (operation := self._operations.get(command)) is None:
-            what = f"CNI_COMMAND: {command[:20]!r} is not one of {', '.join(self._operations)}"
+        if (operation := OPERATIONS.get(command)) is None:
+            what = f"CNI_COMMAND: {command[:20]!r} is not one of {', '.join(OPERATIONS)}"
             raise CniRefusal(Code.ENVIRONMENT, what)
         config = parse.read_config(call.config, command)
         if command == "ADD":
@@ -128,17 +126,17 @@ class Cni:
         if not self.cluster.ready and command in ("ADD", "CHECK"):
             raise CniRefusal(Code.AGAIN, "meshd is starting", "try again in a second")
         if command not in ("ADD", "DEL"):
-            return await operation(self.cluster, call, config)
+            return await operation(self._ctx, call, config)
         owner = owner_of(call, config)
         if command == "DEL" and owner in self._adding:
             # A DEL means that the runtime has abandoned its running ADD for this interface.
             self._adding[owner].cancel()
         async with self.cluster.locks.call(str(owner)):
             if command == "DEL":
-                return await operation(self.cluster, call, config)
+                return await operation(self._ctx, call, config)
             with trio.CancelScope() as self._adding[owner]:
                 try:
-                    return await operation(self.cluster, call, config)
+                    return await operation(self._ctx, call, config)
                 finally:
                     del self._adding[owner]
         what = "a DEL for the same interface arrived in the meantime; this attempt was rolled back"
@@ -217,7 +215,8 @@ async def _find_or_claim(cluster: Cluster, call: CniCall, config: Config) -> End
 
 
 # --- ADD ------------------------------------------------------------------------------------------------
-async def _add(enforcer: PodEnforcer, cluster: Cluster, call: CniCall, config: Config) -> bytes:
+async def _add(ctx: CniContext, call: CniCall, config: Config) -> bytes:
+    cluster = ctx.cluster
     owner = owner_of(call, config)
     netns = Netns(call.cookie, path=_netns_path(call), pid=call.pid)
     asked = parse.wish(config, parse.arguments(call.environment), owner.ifname, netns, owner.container)
@@ -230,7 +229,7 @@ async def _add(enforcer: PodEnforcer, cluster: Cluster, call: CniCall, config: C
     if there is not None and not await _is_here(cluster, there, seen, call.cookie):
         # The existing endpoint is unusable: the container has a new namespace, or an earlier ADD was
         # interrupted before it moved the interface into the container.
-        await detach(cluster, there)
+        await detach(ctx.endpoint_ctx, there)
         there = None
     if there is None and seen.ifindex:
         async with cluster.locks.place((call.cookie, owner.ifname)):  # wait for a detach in progress
@@ -254,11 +253,17 @@ async def _add(enforcer: PodEnforcer, cluster: Cluster, call: CniCall, config: C
         owner=str(owner),
         caller=call.pid,
         own_sockets=call.sockets,
-        requester=requester(cluster, asked, parse.arguments(call.environment), owner.container),
+        requester=requester(
+            cluster,
+            ctx.endpoint_ctx.former_addresses,
+            asked,
+            parse.arguments(call.environment),
+            owner.container,
+        ),
     )
     try:
-        async with pod.admitted(enforcer, network, wanted, parse.arguments(call.environment)) as admitted:
-            found = await reclaim_and_retry(cluster, lambda: attach(cluster, admitted))
+        async with pod.admitted(ctx.enforcer, network, wanted, parse.arguments(call.environment)) as admitted:
+            found = await reclaim_and_retry(ctx.endpoint_ctx, lambda: attach(ctx.endpoint_ctx, admitted))
     except publish.PortsInUse as taken:
         if call.looks:
             return records.whose(taken.inodes)
@@ -268,16 +273,16 @@ async def _add(enforcer: PodEnforcer, cluster: Cluster, call: CniCall, config: C
     for warning in warnings:
         _log.warning(warning, container=owner.container)
     try:
-        former_ways = EndpointView(cluster).attached(found).plumb.ways if siblings else []
+        former_ways = EndpointView(cluster, ctx.resolver).attached(found).plumb.ways if siblings else []
         await ports.take_over(cluster, found.id, siblings, requested)
         if asked.netavark is None:
             await chain.make_room(cluster, config.name, found.attachment.host_if)
-        steps, given = _plumbing(cluster, call, found, seen, asked, former_ways)
+        steps, given = _plumbing(cluster, ctx.resolver, call, found, seen, asked, former_ways)
         return records.done(result(config, given), steps, created=found.created, warnings=warnings)
     except BaseException:
         if found.created:
             with trio.CancelScope(shield=True):
-                await detach(cluster, found.id)
+                await detach(ctx.endpoint_ctx, found.id)
         raise
 
 
@@ -340,6 +345,7 @@ def _default_metric(found: Attached, asked: AddRequest) -> tuple[int | None, boo
 
 def _plumbing(
     cluster: Cluster,
+    resolver: Resolver,
     call: CniCall,
     found: Attached,
     seen: inside.ContainerState,
@@ -351,7 +357,7 @@ def _plumbing(
     ``former`` holds the routing tables and rules that the container needed before this endpoint took over any
     published ports from the container's other endpoints.
     """
-    plumb, host_if = EndpointView(cluster).attached(found).plumb, found.attachment.host_if
+    plumb, host_if = EndpointView(cluster, resolver).attached(found).plumb, found.attachment.host_if
     addresses = [ipaddress.ip_interface(text) for text in plumb.addresses]
     metric, is_way_out = _default_metric(found, asked)
     ranked = routes.with_metric(
@@ -395,7 +401,8 @@ def _plumbing(
 
 
 # --- DEL, GC --------------------------------------------------------------------------------------------
-async def _delete(cluster: Cluster, call: CniCall, config: Config) -> bytes:
+async def _delete(ctx: CniContext, call: CniCall, config: Config) -> bytes:
+    cluster = ctx.cluster
     id_ = await _find_or_claim(cluster, call, config)
     if NETAVARK in config.raw and id_ and (endpoint := cluster.endpoints.get(id_)) and endpoint.labels:
         # An earlier version may have attached the container, or the file may have been displaced since.
@@ -408,7 +415,7 @@ async def _delete(cluster: Cluster, call: CniCall, config: Config) -> bytes:
         if NETAVARK in config.raw:
             cookie = cluster.attachments[id_].netns_cookie
             await ports.transfer(cluster, id_, _siblings(cluster, owner_of(call, config), cookie))
-        await detach_ahead(cluster, id_)
+        await detach_ahead(ctx.endpoint_ctx, id_)
     elif call.turn == 1 and adopted.unclaimed(cluster, config):
         return records.recheck()
     return records.done()
@@ -419,17 +426,18 @@ def _of_config(tables: Tables, config: Config) -> dict[tuple[str, str], Endpoint
     return {(of.container, of.ifname): id_ for of, id_ in owned(tables).items() if of.network == config.name}
 
 
-async def _collect(cluster: Cluster, _call: CniCall, config: Config) -> bytes:
+async def _collect(ctx: CniContext, _call: CniCall, config: Config) -> bytes:
     # Parse in a thread, because the request may list 10,000 containers.
+    cluster = ctx.cluster
     kept = await trio.to_thread.run_sync(parse.valid, config)
     # If the runtime lists containers that this host has no record of, the records may have been restored from
     # a backup. An endpoint that looks stale may then serve a newer container.
     unknown = kept - _of_config(cluster, config).keys()
-    spared = await adopted.in_use_since_start(cluster) if unknown else set()
+    spared = await adopted.in_use_since_start(cluster, ctx.endpoint_ctx.adoption) if unknown else set()
     # Call _of_config again, because endpoints may have changed while the kernel was being queried.
     stale = [id_ for of, id_ in _of_config(cluster, config).items() if of not in kept and id_ not in spared]
     try:
-        await detach_all_ahead(cluster, stale)
+        await detach_all_ahead(ctx.endpoint_ctx, stale)
     except MeshdError as error:
         left = sum(id_ in cluster.attachments for id_ in stale)
         raise CniRefusal(
@@ -439,7 +447,8 @@ async def _collect(cluster: Cluster, _call: CniCall, config: Config) -> bytes:
 
 
 # --- CHECK, STATUS --------------------------------------------------------------------------------------
-async def _check(cluster: Cluster, call: CniCall, config: Config) -> bytes:
+async def _check(ctx: CniContext, call: CniCall, config: Config) -> bytes:
+    cluster = ctx.cluster
     owner = owner_of(call, config)
     await cluster.reconciler.settled()
     id_ = await _find_or_claim(cluster, call, config)
@@ -452,7 +461,7 @@ async def _check(cluster: Cluster, call: CniCall, config: Config) -> bytes:
     if not previous(config):
         raise CniRefusal(Code.INVALID, "prevResult: missing; CHECK needs the result of ADD")
     attachment = cluster.attachments[id_]
-    wrong = _differences(cluster, call, config, id_)
+    wrong = _differences(cluster, ctx.resolver, call, config, id_)
     if attachment.host_if != attachment.peer_if:
         exists = await cluster.reconciler.in_kernel_thread(cluster.kernel.links_exist, [attachment.host_if])
         wrong += [] if exists else [f"the host-side interface {attachment.host_if} is gone"]
@@ -463,10 +472,12 @@ async def _check(cluster: Cluster, call: CniCall, config: Config) -> bytes:
     return records.done()
 
 
-def _differences(cluster: Cluster, call: CniCall, config: Config, id_: EndpointId) -> list[str]:
+def _differences(
+    cluster: Cluster, resolver: Resolver, call: CniCall, config: Config, id_: EndpointId
+) -> list[str]:
     """List the differences between an endpoint's record, its namespace and the result of ADD."""
     endpoint = cluster.endpoints[id_]
-    shown = EndpointView(cluster).show(id_, endpoint)
+    shown = EndpointView(cluster, resolver).show(id_, endpoint)
     seen = inside.seen(call.link, call.addresses, call.routes)
     ifname = call.environment["CNI_IFNAME"]
     mac, ips, defaults = says(previous(config), call.environment.get("CNI_NETNS", ""), ifname)
@@ -499,12 +510,13 @@ ANY_ENDPOINT = Attachment("", 0, "", "", host_if="", peer_if="")
 """A dummy attachment without devices, with which STATUS finds kernel errors that affect a whole network."""
 
 
-async def _status(cluster: Cluster, _call: CniCall, config: Config) -> bytes:
+async def _status(ctx: CniContext, _call: CniCall, config: Config) -> bytes:
     """Report whether the network works on this host.
 
     On any error, kubelet marks the whole node as not ready, and its pods are evicted after five minutes. So
     conditions that only block new containers (a draining host, a full network) are left for ADD to report.
     """
+    cluster = ctx.cluster
     if not cluster.ready:
         raise CniRefusal(Code.UNAVAILABLE, "meshd is starting", "try again in a second")
     try:
@@ -519,4 +531,4 @@ async def _status(cluster: Cluster, _call: CniCall, config: Config) -> bytes:
     return records.done()
 
 
-OPERATIONS = {"DEL": _delete, "CHECK": _check, "GC": _collect, "STATUS": _status}
+OPERATIONS = {"ADD": _add, "DEL": _delete, "CHECK": _check, "GC": _collect, "STATUS": _status}

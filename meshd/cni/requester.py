@@ -13,7 +13,13 @@ from meshd.networks import networks
 from meshd.runtime.cluster import Cluster
 
 
-def requester(cluster: Cluster, asked: AddRequest, args: Mapping[str, str], container_id: str) -> Requester:
+def requester(
+    cluster: Cluster,
+    former_addresses: FormerAddresses,
+    asked: AddRequest,
+    args: Mapping[str, str],
+    container_id: str,
+) -> Requester:
     """Identify the container of an ADD. ``args`` is CNI_ARGS. Raises NotFound if the network is unknown.
 
     A Kubernetes pod is known by its UID, because each of its sandboxes has a new container id. Only podman
@@ -29,5 +35,5 @@ def requester(cluster: Cluster, asked: AddRequest, args: Mapping[str, str], cont
         automatic=not request.ips,
     )
     network = networks.resolve(cluster, request.network)
-    formers = cluster.part(FormerAddresses).of(network.id, container, request.ifname)
+    formers = former_addresses.of(network.id, container, request.ifname)
     return Requester(msgspec.structs.replace(container, restartable=is_podman and bool(formers)), formers)

@@ -6,14 +6,13 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from meshd import config
+from meshd.cni.context import CniContext
 from meshd.cni.operations import Cni
 from meshd.cni.records import QUEUE
 from meshd.errors import Unavailable
 from meshd.http.credentials import Access
 from meshd.http.listen import stand
 from meshd.http.server import ApiServer, Server
-from meshd.kubernetes.enforcer import PodEnforcer
-from meshd.runtime.cluster import Cluster
 from meshd.runtime.watchdog import Loop
 
 CONNECTIONS = 512  # connection limit; after a boot, a runtime starts all its containers at once
@@ -23,11 +22,7 @@ CNI_SOCKET_MODE = 0o600
 
 
 async def open_cni(
-    cluster: Cluster,
-    enforcer: PodEnforcer,
-    run_dir: Path,
-    passed: Sequence[socket.socket] = (),
-    loop: Loop | None = None,
+    ctx: CniContext, run_dir: Path, passed: Sequence[socket.socket] = (), loop: Loop | None = None
 ) -> tuple[ApiServer, Cni]:
     """Listen on the CNI socket from systemd (``passed``), or else at ``run_dir``/cni.sock.
 
@@ -41,7 +36,7 @@ async def open_cni(
         standing.close()
         what = f"{run_dir}: cannot be written: {error.strerror}"
         raise Unavailable(what, "make the daemon's user the owner of the directory") from None
-    cni, access = Cni(cluster, enforcer, run_dir), Access(os.geteuid(), None)
+    cni, access = Cni(ctx, run_dir), Access(os.geteuid(), None)
     limit = config.CNI_BODY_MAX_BYTES
     server = Server(cni.handle, access.may_change, body_max_bytes=limit, connections=CONNECTIONS, loop=loop)
     return ApiServer(standing, server), cni

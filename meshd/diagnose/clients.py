@@ -17,6 +17,7 @@ from meshd.diagnose.journey import TRACE_AGAIN
 from meshd.diagnose.trace import Ends, TraceRequest
 from meshd.errors import NotFound
 from meshd.model import text_first, text_id
+from meshd.plan.served import Served
 from meshd.runtime.cluster import Cluster
 from meshd.services import hostports
 
@@ -50,7 +51,7 @@ async def ends(cluster: Cluster, source: str, target: str) -> Ends | None:
     if client.version != address.version or await trace.knows(cluster, str(client)):
         return None
     hosts = [host for host in cluster.members if str(address) in published.addresses(cluster, host)]
-    hosts = hosts or await hostports.hosts_with(cluster, str(address))
+    hosts = hosts or await hostports.hosts_with(cluster, cluster.part(Served), str(address))
     if len(hosts) != 1:
         return None
     there = End(str(address), str(address), host=text_id(hosts[0]), host_name=cluster.host_name(hosts[0]))

@@ -18,6 +18,7 @@ from meshd.diagnose import hostsurvey, kubernetes, paused
 from meshd.errors import KernelError
 from meshd.hosts import queries
 from meshd.hosts.health import problems
+from meshd.hosts.mtuwatch import MtuWatch
 from meshd.hosts.peers import NO_TCP
 from meshd.model import HostId, text_first
 from meshd.monitor.local import LocalChecks
@@ -52,7 +53,7 @@ WATCHED = (
 
 def watched(cluster: Cluster) -> Iterator[Finding]:
     """Turn the warnings of `status` into findings."""
-    alarms = problems(cluster)
+    alarms = problems(cluster, cluster.part(MtuWatch))
     for alarm in alarms:
         yield Finding(alarm.kind.check, FAIL if alarm.kind.fatal else WARN, alarm.text, alarm.remedy)
     troubled = {alarm.kind.check for alarm in alarms}

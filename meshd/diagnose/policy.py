@@ -5,6 +5,7 @@ import msgspec
 from meshd.diagnose import services, trace
 from meshd.diagnose.facts import Step, Verdict
 from meshd.diagnose.trace import Ends, TraceRequest
+from meshd.policy.context import PolicyContext
 from meshd.policy.records import Policies
 from meshd.policy.scenes import Judgement, judge_trace
 from meshd.runtime.cluster import Cluster
@@ -56,4 +57,4 @@ async def _judge(cluster: Cluster, found: Ends, port: int, *, udp: bool = False)
         return None
     if trace.same_container(cluster, found.source.id, found.target.id):
         return None  # the packets never leave the container
-    return await judge_trace(cluster, source, target, found.target.ip, port, udp=udp)
+    return await judge_trace(cluster.part(PolicyContext), source, target, found.target.ip, port, udp=udp)

@@ -19,7 +19,9 @@ from meshd.model import EndpointId, HostId, Service, text_first, text_id, text_i
 from meshd.plan import portranges
 from meshd.plan.desired import BRIDGED_DRIVERS
 from meshd.plan.publish import Publication, readable
+from meshd.plan.served import Served
 from meshd.policy import scenes
+from meshd.policy.context import PolicyContext
 from meshd.runtime.cluster import Cluster
 from meshd.services import hostports
 from meshd.services.table import ServiceTable, service_id
@@ -56,7 +58,10 @@ async def diagnose(cluster: Cluster, request: TraceRequest) -> Verdict:
     ):
         return verdict
     member = member_at(cluster, address, source)
-    if member is None and len(hosts := await hostports.hosts_with(cluster, address)) == 1:
+    if (
+        member is None
+        and len(hosts := await hostports.hosts_with(cluster, cluster.part(Served), address)) == 1
+    ):
         # At a host's further address, the probes' source after masquerading is unknown, so none is watched.
         member = hosts[0], source.ip if hosts[0].hex() == source.host else ""
     if member is None:
@@ -190,7 +195,9 @@ def denied(cluster: Cluster, publisher: Publisher, client: str) -> Iterator[Step
     """Report that the network policy keeps the address ``client`` from an endpoint's published port."""
     if publisher.service is None and (endpoint := cluster.endpoints.get(publisher.endpoints[0])) is not None:
         ip = trace.end_of(cluster, publisher.endpoints[0], len(ip_address(client).packed)).ip
-        judged = scenes.judge(cluster, client, ip, str(publisher.port), text_id(endpoint.network))
+        judged = scenes.judge(
+            cluster.part(PolicyContext), client, ip, str(publisher.port), text_id(endpoint.network)
+        )
         if not judged.allowed:
             yield Step("policy", "wrong", f"the policy denies {judged.reason}", remedy=judged.remedy)
 

@@ -9,7 +9,7 @@ from meshd.diagnose import clients, doctor, forwarder, lookup, paused, policy, s
 from meshd.diagnose.facts import Verdict
 from meshd.errors import BadRequest
 from meshd.hosts import paths
-from meshd.http.route import SWITCH, Call, Query, Route
+from meshd.http.route import SWITCH, Call, Query, Route, hosts_named
 from meshd.plan.objects import Finding
 from meshd.runtime import hooks
 from meshd.runtime.cluster import Cluster
@@ -49,7 +49,7 @@ async def _run_doctor(call: Call) -> list[hooks.Finding]:
     host = call.request.query.get("host")
     if host is None and not call.switch("all"):
         return await doctor.examine(call.cluster)
-    wanted = call.cluster.alive() if host is None else sorted(call.hosts(host))
+    wanted = call.cluster.alive() if host is None else sorted(hosts_named(call.cluster, host))
     return await doctor.examine_all(call.cluster, wanted)
 
 

@@ -62,7 +62,7 @@ class DnsFeature(Feature):
             resolver.forget()
 
         yield Hooks(
-            parts=[resolver, self.static_names],
+            parts=[resolver],
             index={Kind.RECORD: self.static_names.follow},
             rulesets=[resolver.redirect, resolver.redirect.labels],
             on_record={

@@ -37,7 +37,7 @@ async def _add_dns_record(
 
 async def _remove_dns_record(cluster: Cluster, call: Call) -> RemovedShape:
     """Remove a static DNS record, or one of its addresses."""
-    await records.remove(cluster, call.part, call.request.query.get("address"))
+    await records.remove(cluster, call.path_value, call.request.query.get("address"))
     return REMOVED
 
 

@@ -18,6 +18,7 @@ import trio
 
 from meshd import shell
 from meshd.endpoints import reserved
+from meshd.endpoints.context import EndpointContext
 from meshd.endpoints.detach import detach
 from meshd.errors import BadRequest, Conflict, MeshdError, NotFound
 from meshd.model import DockerNetwork, EndpointId, Item, Key, Kind, Subnet, Version
@@ -25,6 +26,7 @@ from meshd.networks import networks, twins
 from meshd.networks.ensure import creating
 from meshd.networks.removal import remove_network
 from meshd.runtime.cluster import Cluster
+from meshd.runtime.clusterlock import ClusterLock
 from meshd.runtime.tables import Tables
 from meshd.state.addresses.layout import Layout, parse_address
 from meshd.state.addresses.singles import number, place_of, singles_of
@@ -109,7 +111,7 @@ def _fits(item: Item, subnets: Sequence[Subnet]) -> bool:
     return all(subnet.cidr in there and subnet.gateway in ("", there[subnet.cidr]) for subnet in subnets)
 
 
-async def ensure(cluster: Cluster, docker_id: str) -> Item:
+async def ensure(cluster: Cluster, cluster_lock: ClusterLock, docker_id: str) -> Item:
     """Return the network that a Docker network maps to, recreating it if necessary.
 
     Raises the errors of ``network_of`` and networks.create_network.
@@ -119,7 +121,7 @@ async def ensure(cluster: Cluster, docker_id: str) -> Item:
     async with cluster.locks.docker:
         if (binding := bound(cluster, docker_id)) is not None:
             asked = _asked(binding)
-            async with creating(cluster, asked, " ".join(sorted(asked.subnets))):
+            async with creating(cluster, cluster_lock, asked, " ".join(sorted(asked.subnets))):
                 item = network_of(cluster, docker_id) or await networks.create_network(cluster, asked)
     if item is None:
         raise NotFound(f"Docker network {docker_id[:SHORT_ID]} was removed in the meantime")
@@ -140,7 +142,7 @@ def _asked(binding: DockerNetwork) -> NetworkRequest:
         ) from None
 
 
-async def ensure_subnet(cluster: Cluster, cidr: str) -> Item | None:
+async def ensure_subnet(cluster: Cluster, cluster_lock: ClusterLock, cidr: str) -> Item | None:
     """Return the network with the subnet ``cidr``, or None. A removed network may be recreated.
 
     It is recreated if it was created for a Docker network that still exists on this host. Raises the errors
@@ -148,7 +150,7 @@ async def ensure_subnet(cluster: Cluster, cidr: str) -> Item | None:
     """
     for binding in _all_bound(cluster):
         if binding.request and any(subnet.cidr == cidr for subnet in binding.subnets):
-            return await ensure(cluster, binding.docker_id)
+            return await ensure(cluster, cluster_lock, binding.docker_id)
     return with_subnets(cluster, [cidr])
 
 
@@ -190,11 +192,12 @@ def _all_with(tables: Tables, cidrs: Sequence[str]) -> list[Item]:
     return sorted(found, key=lambda item: (not tables.endpoints.users(item.id)[tables.me], item.id))
 
 
-async def bind(cluster: Cluster, wanted: CreateArguments) -> Item:
+async def bind(endpoint_ctx: EndpointContext, cluster_lock: ClusterLock, wanted: CreateArguments) -> Item:
     """Find or create the network for a new Docker network, and store the mapping. Idempotent.
 
     Raises BadRequest, NotFound, Conflict or Unavailable, with nothing changed.
     """
+    cluster = endpoint_ctx.cluster
     async with cluster.locks.docker:
         if (item := _already(cluster, wanted.docker_id)) is not None:
             return item
@@ -204,17 +207,17 @@ async def bind(cluster: Cluster, wanted: CreateArguments) -> Item:
                 raise BadRequest(what, "omit it; -o network= is the only option needed")
             item = networks.resolve(cluster, name)
             check_fit(networks.facts(item), wanted)
-            await _keep(cluster, wanted, item, "")
+            await _keep(cluster, endpoint_ctx, wanted, item, "")
             return item
         asked = read(wanted)
-        async with creating(cluster, asked, " ".join(sorted(asked.subnets))):
+        async with creating(cluster, cluster_lock, asked, " ".join(sorted(asked.subnets))):
             there = with_subnets(cluster, asked.subnets)
             if there is not None:
                 check_fit(networks.facts(there), wanted)
                 check_kind(networks.facts(there), asked, wanted.options)
             item = there or await networks.create_network(cluster, asked)
         try:
-            await _keep(cluster, wanted, item, msgspec.json.encode(asked).decode())
+            await _keep(cluster, endpoint_ctx, wanted, item, msgspec.json.encode(asked).decode())
         except BaseException:
             if there is None:
                 with trio.CancelScope(shield=True):
@@ -247,12 +250,14 @@ def _already(tables: Tables, docker_id: str) -> Item | None:
         return None
 
 
-async def _keep(cluster: Cluster, wanted: CreateArguments, item: Item, request: str) -> None:
+async def _keep(
+    cluster: Cluster, endpoint_ctx: EndpointContext, wanted: CreateArguments, item: Item, request: str
+) -> None:
     facts, layout = networks.facts(item), Layout.of(item)
     kept = [parse_address(ip).packed for ip in wanted.aux if layout.why_reserved(ip) is None]
     for ip in kept:
         if not reserved.find(cluster, item.id, (ip,)):
-            await reserved.reserve(cluster, item, ipaddress.ip_network(ip), ip)
+            await reserved.reserve(endpoint_ctx, item, ipaddress.ip_network(ip), ip)
     aux = tuple(sorted({number(layout, ip) for ip in kept}))
     subnets = wanted.subnets or facts.subnets
     network = b"" if request else item.id
@@ -264,7 +269,7 @@ async def _keep(cluster: Cluster, wanted: CreateArguments, item: Item, request: 
     counter = before.version.counter + 1 if before is not None else 0
     await cluster.commit([Item(*key, Version(0, counter, cluster.me), binding)])
     for ip in kept:
-        reserved.drop(cluster, item.id, ip)
+        reserved.drop(cluster, endpoint_ctx.adoption, item.id, ip)
     keep_aux(cluster, binding)
 
 
@@ -291,7 +296,7 @@ def _aux_id(docker_id: str, index: int) -> bytes:
     return filed_under(f"aux {docker_id} {index}")
 
 
-async def unbind(cluster: Cluster, docker_id: str) -> None:
+async def unbind(cluster: Cluster, endpoint_ctx: EndpointContext, docker_id: str) -> None:
     """Delete the record of a Docker network, and detach any endpoints that Docker left on it.
 
     A network that was created for Docker is removed too, unless it has endpoints on other hosts. Raises
@@ -303,7 +308,7 @@ async def unbind(cluster: Cluster, docker_id: str) -> None:
             return
         mine = owner(docker_id)
         for id_ in [e for e, attachment in cluster.attachments.items() if attachment.owner.startswith(mine)]:
-            await detach(cluster, id_, force=True)
+            await detach(endpoint_ctx, id_, force=True)
         for index in binding.aux:
             cluster.usage.unreserve(_aux_id(docker_id, index))
         await cluster.commit([], [_key(docker_id)])

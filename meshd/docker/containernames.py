@@ -23,6 +23,7 @@ import trio
 from meshd import shell
 from meshd.alarms import Alarm, AlarmKind
 from meshd.config import API_READ_BYTES
+from meshd.dns.server import Resolver
 from meshd.docker import containerlabels, engine, helperlink
 from meshd.docker.binding import OWNER
 from meshd.docker.describe import Describer, may_be_dockers
@@ -31,6 +32,7 @@ from meshd.docker.engine import ContainerFacts
 from meshd.docker.helperlink import HelperLink
 from meshd.docker.labelstore import LabelStore
 from meshd.docker.requesters import Requesters
+from meshd.endpoints.context import EndpointContext
 from meshd.endpoints.propagation import Propagation
 from meshd.errors import MeshdError
 from meshd.model import EndpointId
@@ -38,6 +40,7 @@ from meshd.networks import networks
 from meshd.policy.records import Policies
 from meshd.runtime import wakeups
 from meshd.runtime.cluster import Cluster
+from meshd.services.table import ServiceTable
 
 log = structlog.get_logger("meshd.docker")
 
@@ -56,12 +59,22 @@ class ContainerNames:
     ``run`` waits for the event ``wanted``, which is set once this host has a Docker endpoint.
     """
 
-    def __init__(self, cluster: Cluster) -> None:
+    def __init__(
+        self,
+        cluster: Cluster,
+        endpoint_ctx: EndpointContext,
+        resolver: Resolver,
+        propagation: Propagation,
+        service_table: ServiceTable,
+        policies: Policies,
+    ) -> None:
+        self._policies = policies
+        self._propagation = propagation
         self._cluster = cluster
         self.wanted = trio.Event()
         self.describer = Describer(cluster)
-        self.proxies = DnsProxies(cluster)
-        self.requesters = Requesters(cluster, self.proxies, self.wanted.set)
+        self.proxies = DnsProxies(cluster, resolver, service_table)
+        self.requesters = Requesters(cluster, endpoint_ctx, self.proxies, self.wanted.set)
         self._labels = LabelStore(cluster.settings.host.state_dir)
         self._failure: Exception | None = None  # why the names cannot be read
         self._failing_since = math.inf
@@ -168,9 +181,7 @@ class ContainerNames:
 
         def is_pending() -> bool:
             found = cluster.endpoints.get(id_)
-            return bool(
-                found and found.labels_pending and cluster.part(Policies).of(found.network).isolations
-            )
+            return bool(found and found.labels_pending and self._policies.of(found.network).isolations)
 
         if not is_pending() or (facts := await self.requesters.joining(network, endpoint)) is None:
             return
@@ -181,7 +192,7 @@ class ContainerNames:
         if await self.describer.apply([containerlabels.without_service(facts, on)], starting=True):
             await cluster.reconciler.settled()
             with contextlib.suppress(MeshdError):
-                await cluster.part(Propagation).wait(id_)
+                await self._propagation.wait(id_)
 
     async def _describe(self, container: list[ContainerFacts]) -> None:
         """Copy a container's names, labels and health to its endpoints."""

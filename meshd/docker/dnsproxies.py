@@ -26,6 +26,7 @@ from meshd.docker.watchedlookups import WatchedLookups
 from meshd.model import Address, EndpointId, text_ip
 from meshd.runtime import wakeups
 from meshd.runtime.cluster import Cluster
+from meshd.services.table import ServiceTable
 from meshd.state.networks.lan import LAN_DRIVERS
 
 log = structlog.get_logger("meshd.docker")
@@ -97,7 +98,9 @@ class _Container:
         ]
         return name in sandbox.links or (
             bool(holders)
-            and not shortnames.meshd_answers(owner.cluster, self.endpoints, client, name, holders)
+            and not shortnames.meshd_answers(
+                owner.cluster, owner.resolver, owner.service_table, self.endpoints, client, name, holders
+            )
         )
 
     async def _is_sealed(self, sandbox: Sandbox, client: Client) -> bool:
@@ -172,7 +175,9 @@ class _Container:
 class DnsProxies:
     """Keeps a proxy in each container while the helper unit is connected (``serve``)."""
 
-    def __init__(self, cluster: Cluster) -> None:
+    def __init__(self, cluster: Cluster, resolver: Resolver, service_table: ServiceTable) -> None:
+        self.resolver = resolver
+        self.service_table = service_table
         self.cluster = cluster
         self._containers: dict[str, _Container] = {}
         # Docker's id and the sandbox's key for each endpoint's container, as Docker has reported them.
@@ -183,11 +188,6 @@ class DnsProxies:
         self.link: HelperLink | None = None
         self.sandboxes = Sandboxes()
         self.trouble = ""  # why the helper cannot reach Docker
-
-    @property
-    def resolver(self) -> Resolver:
-        """The daemon's name server."""
-        return self.cluster.part(Resolver)
 
     def changed(self) -> None:
         """Note that a local endpoint was added, moved into a container or removed."""

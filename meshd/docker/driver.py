@@ -19,12 +19,11 @@ from meshd.addresses.per_family import who_has
 from meshd.dns.server import Resolver
 from meshd.docker import binding as docker
 from meshd.docker import protocol as cnm
-from meshd.docker.containernames import ContainerNames
-from meshd.docker.dnsproxies import SANDBOX_PREFIX, DnsProxies
-from meshd.docker.requesters import Requesters
+from meshd.docker.context import DockerContext
+from meshd.docker.dnsproxies import SANDBOX_PREFIX
 from meshd.endpoints import amend, reserved
-from meshd.endpoints.adoption import Adoption
 from meshd.endpoints.attach import attach
+from meshd.endpoints.context import EndpointContext
 from meshd.endpoints.detach import detach, detach_ahead, release_vanished
 from meshd.endpoints.interface import default_routes, routes_inside
 from meshd.endpoints.request import AttachRequest, Requester, check
@@ -59,27 +58,27 @@ ENDPOINT_OPTIONS = ("name", "alias", "allow", f"{labels.OPTION_PREFIX}KEY")
 """The keys accepted in an endpoint's ``--driver-opt``."""
 
 
-async def activate(cluster: Cluster, _ask: cnm.Empty) -> dict[str, object]:
+async def activate(ctx: DockerContext, _ask: cnm.Empty) -> dict[str, object]:
     """Answer Plugin.Activate with the list of drivers.
 
     dockerd makes this call after it has started, so addresses reserved for an earlier dockerd are freed. It
     has yet to start the containers that have a restart policy.
     """
-    reserved.expire(cluster, math.inf)
-    await cluster.part(Requesters).hold()
+    reserved.expire(ctx.cluster, ctx.endpoint_ctx.adoption, math.inf)
+    await ctx.requesters.hold()
     return {"Implements": ["NetworkDriver", "IpamDriver"]}
 
 
-async def not_in_swarm(_cluster: Cluster, _ask: cnm.Empty) -> None:
+async def not_in_swarm(ctx: DockerContext, _ask: cnm.Empty) -> None:
     """Refuse a call from a Swarm manager. Swarm manages only drivers with global scope, unlike meshd's."""
     what = "meshd's networks have scope local: Swarm does not manage them"
     raise BadRequest(what, "run docker network create on each engine, with the same -o network=NAME")
 
 
 # --- networks -----------------------------------------------------------------------------------------------
-async def create_network(cluster: Cluster, ask: cnm.CreateNetwork) -> None:
+async def create_network(ctx: DockerContext, ask: cnm.CreateNetwork) -> None:
     """Map a new Docker network permanently to a meshd network."""
-    await docker.bind(cluster, _wanted(ask))
+    await docker.bind(ctx.endpoint_ctx, ctx.cluster_lock, _wanted(ask))
 
 
 def _wanted(ask: cnm.CreateNetwork) -> CreateArguments:
@@ -104,17 +103,18 @@ def _bare(text: str) -> str:
     return text.partition("/")[0]
 
 
-async def delete_network(cluster: Cluster, ask: cnm.OfNetwork) -> None:
+async def delete_network(ctx: DockerContext, ask: cnm.OfNetwork) -> None:
     """Delete a Docker network's mapping. An unknown network counts as already deleted."""
-    await docker.unbind(cluster, ask.NetworkID)
+    await docker.unbind(ctx.cluster, ctx.endpoint_ctx, ask.NetworkID)
 
 
 # --- endpoints ----------------------------------------------------------------------------------------------
-async def create_endpoint(cluster: Cluster, ask: cnm.CreateEndpoint) -> cnm.CreatedEndpoint:
+async def create_endpoint(ctx: DockerContext, ask: cnm.CreateEndpoint) -> cnm.CreatedEndpoint:
     """Attach a container that is starting or being connected to the network."""
+    cluster = ctx.cluster
     given = ask.Interface or cnm.Addresses()
     await docker.bind_again(cluster, ask.NetworkID, _bare(given.Address or given.AddressIPv6))
-    network = await docker.ensure(cluster, ask.NetworkID)
+    network = await docker.ensure(cluster, ctx.cluster_lock, ask.NetworkID)
     layout = Layout.of(network)
     said: dict[str, object] = {
         "network": cluster.networks.shown(network.id) or text_id(network.id),
@@ -129,22 +129,22 @@ async def create_endpoint(cluster: Cluster, ask: cnm.CreateEndpoint) -> cnm.Crea
         said |= options
     wanted = await check(decode(msgspec.json.encode(said), AttachRequest))
     ips = layout.wanted(wanted.request.ips)
-    await _replace(cluster, network, ips, ask)
+    await _replace(cluster, ctx.endpoint_ctx, network, ips, ask)
     owner = docker.owner(ask.NetworkID, ask.EndpointID)
-    kept = await reserved.take(cluster, network, ips)
+    kept = await reserved.take(ctx.endpoint_ctx, network, ips)
     requester = Requester(kept.requester if kept else None)
     if not ips and not cluster.attachments.owned(owner):  # --ipam-driver null
-        requester = await cluster.part(Requesters).identify(network.id)
+        requester = await ctx.requesters.identify(network.id)
     wanted = wanted._replace(owner=owner, reserved=kept, labels_pending=True, requester=requester)
     if kept is not None and kept.container and "name" not in (ask.Options or {}):
         wanted = wanted._replace(request=msgspec.structs.replace(wanted.request, name=kept.container))
     try:
-        found = await attach(cluster, wanted)
+        found = await attach(ctx.endpoint_ctx, wanted)
     except InUse as error:
         raise _explained(cluster, ask, error) from None
     finally:
         if kept is not None:
-            reserved.free(cluster, network.id, kept.endpoint)
+            reserved.free(cluster, ctx.endpoint_ctx.adoption, network.id, kept.endpoint)
     has = {len(ip): f"{text_ip(ip)}/{layout.length_of(ip)}" for ip in found.endpoint.ips}
     # Return no MAC for an ipvlan: Docker would set it on the device, which the kernel refuses.
     fixed_mac = networks.facts(network).driver == "ipvlan"
@@ -183,7 +183,13 @@ def own_options(said: Mapping[str, Any] | None, flag: str, known: Sequence[str])
     return options
 
 
-async def _replace(cluster: Cluster, network: Item, ips: Iterable[bytes], ask: cnm.CreateEndpoint) -> None:
+async def _replace(
+    cluster: Cluster,
+    endpoint_ctx: EndpointContext,
+    network: Item,
+    ips: Iterable[bytes],
+    ask: cnm.CreateEndpoint,
+) -> None:
     """Detach the Docker network's other endpoints that hold any of ``ips``.
 
     Such endpoints are stale: dockerd was killed, and forgot them without deleting them.
@@ -192,7 +198,7 @@ async def _replace(cluster: Cluster, network: Item, ips: Iterable[bytes], ask: c
     for id_ in dict.fromkeys(id_ for ip in ips for id_ in who_has(cluster, network, ip)):
         attachment = cluster.attachments.get(id_)
         if attachment is not None and attachment.owner.startswith(others) and attachment.owner != mine:
-            await detach(cluster, id_, force=True)
+            await detach(endpoint_ctx, id_, force=True)
 
 
 def _explained(tables: Tables, ask: cnm.CreateEndpoint, error: InUse) -> InUse:
@@ -207,17 +213,22 @@ def _explained(tables: Tables, ask: cnm.CreateEndpoint, error: InUse) -> InUse:
     )
 
 
-async def delete_endpoint(cluster: Cluster, ask: cnm.OfEndpoint) -> cnm.Empty:
+async def delete_endpoint(ctx: DockerContext, ask: cnm.OfEndpoint) -> cnm.Empty:
     """Detach an endpoint.
 
     Returns once the tombstone is on disk, without waiting tens of milliseconds for the link to be deleted.
     """
+    cluster = ctx.cluster
     id_ = docker.endpoint_of(cluster, ask.NetworkID, ask.EndpointID)
     if id_ is None:
-        return cnm.Empty() if await _release_put_back(cluster, ask.NetworkID) else cnm.UNCHANGED
+        return (
+            cnm.Empty()
+            if await _release_put_back(cluster, ctx.endpoint_ctx, ask.NetworkID)
+            else cnm.UNCHANGED
+        )
     container = cluster.attachments[id_].container
-    await detach_ahead(cluster, id_)
-    await cluster.part(Requesters).hold([container])
+    await detach_ahead(ctx.endpoint_ctx, id_)
+    await ctx.requesters.hold([container])
     # Docker does not retry a failed detach. So the endpoint stays in ``left``, the set of endpoints whose
     # container has stopped, until the detach has succeeded. The periodic job in abandoned.py releases the
     # endpoints that remain in that set.
@@ -225,25 +236,26 @@ async def delete_endpoint(cluster: Cluster, ask: cnm.OfEndpoint) -> cnm.Empty:
     return cnm.Empty()
 
 
-async def _release_put_back(cluster: Cluster, docker_network: str) -> bool:
+async def _release_put_back(cluster: Cluster, endpoint_ctx: EndpointContext, docker_network: str) -> bool:
     """Release endpoints whose Docker id is unknown, once Docker has moved their device back to the host.
 
     An endpoint that was rebuilt from the kernel has no Docker id, and one that was restored from a backup may
     have the id of an earlier container. Returns whether any endpoint was released.
     """
-    mine, inherited = docker.owner(docker_network), cluster.part(Adoption).inherited
+    mine, inherited = docker.owner(docker_network), endpoint_ctx.adoption.inherited
     peers = {
         at.peer_if: id_
         for id_, at in cluster.attachments.items()
         if is_recovered(at) or (at.owner.startswith(mine) and at.netns_path and inherited.get(id_) == at)
     }
     back = await cluster.reconciler.in_kernel_thread(cluster.kernel.links_exist, [*peers]) if peers else ()
-    await release_vanished(cluster, [peers[name] for name in back])
+    await release_vanished(endpoint_ctx, [peers[name] for name in back])
     return bool(back)
 
 
-async def oper_info(tables: Tables, ask: cnm.OfEndpoint) -> dict[str, object]:
+async def oper_info(ctx: DockerContext, ask: cnm.OfEndpoint) -> dict[str, object]:
     """Return meshd's id for the endpoint, and the name of its network."""
+    tables = ctx.cluster
     id_ = docker.endpoint_of(tables, ask.NetworkID, ask.EndpointID)
     if id_ is None or (endpoint := tables.endpoints.get(id_)) is None:
         return {"Value": {}}
@@ -251,14 +263,15 @@ async def oper_info(tables: Tables, ask: cnm.OfEndpoint) -> dict[str, object]:
     return {"Value": {"meshd.endpoint": text_id(id_), "meshd.network": network}}
 
 
-async def join(cluster: Cluster, ask: cnm.Join) -> cnm.Joined:
+async def join(ctx: DockerContext, ask: cnm.Join) -> cnm.Joined:
     """Return the device that dockerd must move into the container, and the container's routes."""
+    cluster = ctx.cluster
     id_ = live_endpoint(cluster, ask.NetworkID, ask.EndpointID)
     cluster.locks.left.discard(id_)
     cluster.locks.joined.add(id_)
     await amend.place(cluster, id_, SANDBOX_PREFIX + ask.SandboxKey)
-    await cluster.part(DnsProxies).prepare(ask.SandboxKey)
-    await cluster.part(ContainerNames).describe_early(id_, ask.NetworkID, ask.EndpointID)
+    await ctx.dns_proxies.prepare(ask.SandboxKey)
+    await ctx.container_names.describe_early(id_, ask.NetworkID, ask.EndpointID)
     live_endpoint(cluster, ask.NetworkID, ask.EndpointID)  # it may have been detached meanwhile
     endpoint = cluster.endpoints[id_]
     network = networks.facts(networks.by_id(cluster, endpoint.network))
@@ -271,7 +284,7 @@ async def join(cluster: Cluster, ask: cnm.Join) -> cnm.Joined:
             gateway[ipaddress.ip_address(via).version] = via
         elif route.dst not in there:
             static.append(cnm.StaticRoute(route.dst, 1))
-    if _routes_name_server(cluster, id_):
+    if _routes_name_server(cluster, ctx.resolver, id_):
         static.append(cnm.StaticRoute(NAME_SERVER_PREFIX, NextHop=gateway[4]))
     return cnm.Joined(
         cnm.MovedDevice(cluster.attachments[id_].peer_if, PREFIX),
@@ -282,7 +295,7 @@ async def join(cluster: Cluster, ask: cnm.Join) -> cnm.Joined:
     )
 
 
-def _routes_name_server(cluster: Cluster, id_: EndpointId) -> bool:
+def _routes_name_server(cluster: Cluster, resolver: Resolver, id_: EndpointId) -> bool:
     """Return whether this endpoint should give its container a route to meshd's name server.
 
     The route goes through the endpoint's IPv4 gateway. It keeps the name server reachable if Docker gives the
@@ -300,7 +313,7 @@ def _routes_name_server(cluster: Cluster, id_: EndpointId) -> bool:
         and has_default_route(network)
         and any(len(ip) == 4 for ip in cluster.endpoints[each].ips)
     }
-    return suitable == {id_} and bool(cluster.part(Resolver).redirected)
+    return suitable == {id_} and bool(resolver.redirected)
 
 
 def _nominal_gateway(network: Network, endpoint: Endpoint, default: str) -> str:
@@ -340,11 +353,11 @@ def live_endpoint(tables: Tables, docker_network: str, docker_endpoint: str) -> 
     return id_
 
 
-async def leave(cluster: Cluster, ask: cnm.OfEndpoint) -> None:
+async def leave(ctx: DockerContext, ask: cnm.OfEndpoint) -> None:
     """Handle Leave: note that Docker is moving the container's interface back to the host's namespace.
 
     If DeleteEndpoint never follows, a periodic job finds the device there and releases the endpoint.
     """
-    id_ = docker.endpoint_of(cluster, ask.NetworkID, ask.EndpointID)
+    id_ = docker.endpoint_of(ctx.cluster, ask.NetworkID, ask.EndpointID)
     if id_ is not None:
-        cluster.locks.left.add(id_)
+        ctx.cluster.locks.left.add(id_)

@@ -2,15 +2,22 @@
 
 from collections.abc import Callable, Iterator
 
+from meshd.dns.server import Resolver
 from meshd.docker import advice
 from meshd.docker.containernames import ContainerNames
+from meshd.docker.context import DockerContext
 from meshd.docker.describe import may_be_dockers
 from meshd.docker.networksync import NetworkSync
 from meshd.docker.routes import ROUTES
+from meshd.endpoints.context import EndpointContext
+from meshd.endpoints.propagation import Propagation
 from meshd.feature import Feature
 from meshd.model import Attachment, EndpointId, Kind
+from meshd.policy.records import Policies
 from meshd.runtime.cluster import Cluster
+from meshd.runtime.clusterlock import ClusterLock
 from meshd.runtime.hooks import Hooks, Job
+from meshd.services.table import ServiceTable
 from meshd.state.store import Change
 
 
@@ -19,10 +26,25 @@ class DockerFeature(Feature):
 
     routes = ROUTES
 
-    def __init__(self, cluster: Cluster) -> None:
+    def __init__(
+        self,
+        cluster: Cluster,
+        endpoint_ctx: EndpointContext,
+        cluster_lock: ClusterLock,
+        resolver: Resolver,
+        propagation: Propagation,
+        service_table: ServiceTable,
+        policies: Policies,
+    ) -> None:
         self.cluster = cluster
-        self.container_names = ContainerNames(cluster)
+        self.resolver = resolver
+        self.container_names = names = ContainerNames(
+            cluster, endpoint_ctx, resolver, propagation, service_table, policies
+        )
         self.network_sync = NetworkSync(cluster)
+        self.ctx = DockerContext(
+            cluster, endpoint_ctx, cluster_lock, resolver, names, names.proxies, names.requesters
+        )
 
     def hooks(self) -> Iterator[Hooks]:
         """Follow Docker's containers and networks, and answer queries about paused containers."""
@@ -49,7 +71,6 @@ class DockerFeature(Feature):
         }
         jobs = [Job(sync.start_if_due), Job(names.describer.review), Job(names.review)]
         yield Hooks(
-            parts=[names, names.proxies, names.requesters, sync],
             on_record=on_record,
             tasks=[names.run],
             jobs=jobs,

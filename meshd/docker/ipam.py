@@ -15,10 +15,11 @@ from typing import NamedTuple
 from meshd.addresses.per_family import who_has
 from meshd.docker import binding
 from meshd.docker import protocol as cnm
+from meshd.docker.context import DockerContext
 from meshd.docker.driver import own_options
 from meshd.docker.engine import NAME
-from meshd.docker.requesters import Requesters
 from meshd.endpoints import reserved
+from meshd.endpoints.context import EndpointContext
 from meshd.endpoints.detach import detach, release_vanished
 from meshd.endpoints.reclaim import gone
 from meshd.errors import BadRequest, Conflict, NotFound
@@ -27,6 +28,7 @@ from meshd.networks import networks
 from meshd.plan import names
 from meshd.plan.recovered import is_recovered
 from meshd.runtime.cluster import Cluster
+from meshd.runtime.clusterlock import ClusterLock
 from meshd.state.addresses.layout import EXCLUDED, Ip, Layout, Prefix, parse_address
 from meshd.state.networks.pools import default_v4, default_v6
 from meshd.state.networks.request import taken_prefixes
@@ -54,19 +56,21 @@ class Pool(NamedTuple):
         except ValueError:
             raise BadRequest(f"no meshd pool has the id {text[:80]!r}") from None
 
-    async def item(self, cluster: Cluster) -> Item | None:
-        """Return the pool's network, or None if no network has the subnet yet.
 
-        A missing network is recreated if it had been created for Docker. Raises NotFound if the pool's id
-        names a network that was removed.
-        """
-        if not self.network:
-            return await binding.ensure_subnet(cluster, str(self.subnet))
-        return networks.by_id(cluster, self.network)
+async def _network_of(cluster: Cluster, cluster_lock: ClusterLock, pool: Pool) -> Item | None:
+    """Return the pool's network, or None if no network has the subnet yet.
+
+    A missing network is recreated if it had been created for Docker. Raises NotFound if the pool's id
+    names a network that was removed.
+    """
+    if not pool.network:
+        return await binding.ensure_subnet(cluster, cluster_lock, str(pool.subnet))
+    return networks.by_id(cluster, pool.network)
 
 
-async def request_pool(cluster: Cluster, ask: cnm.RequestPool) -> cnm.PoolGiven:
+async def request_pool(ctx: DockerContext, ask: cnm.RequestPool) -> cnm.PoolGiven:
     """Choose a Docker network's subnet: an existing network's, the requested one, or a free one."""
+    cluster = ctx.cluster
     name = own_options(ask.Options, "ipam-opt", ("network",)).get("network")
     wanted = parse_prefix(ask.Pool, "subnet") if ask.Pool else None
     part = parse_prefix(ask.SubPool, "ip-range") if ask.SubPool else None
@@ -117,13 +121,13 @@ def _gateway(item: Item, subnet: Prefix) -> str:
     return next(s.gateway for s in networks.facts(item).subnets if s.cidr == str(subnet))
 
 
-async def request_address(cluster: Cluster, ask: cnm.RequestAddress) -> dict[str, object]:
+async def request_address(ctx: DockerContext, ask: cnm.RequestAddress) -> dict[str, object]:
     """Return the gateway's address, or reserve an address for the CreateEndpoint call that follows."""
     pool = Pool.parse(ask.PoolID)
     wanted = _wanted(ask.Address, pool.subnet)
     gateway = (ask.Options or {}).get(cnm.REQUEST_TYPE) == cnm.GATEWAY
     try:
-        item = await pool.item(cluster)
+        item = await _network_of(ctx.cluster, ctx.cluster_lock, pool)
     except NotFound:
         hint = (
             "remove this network with docker network rm, "
@@ -145,10 +149,10 @@ async def request_address(cluster: Cluster, ask: cnm.RequestAddress) -> dict[str
     else:
         want = None if wanted is None else wanted.packed
         if want is not None:
-            await _give_up(cluster, item, want)
+            await _give_up(ctx.cluster, ctx.endpoint_ctx, item, want)
         name = _container_name(ask)
-        identify = partial(cluster.part(Requesters).identify, item.id, name)
-        found = await reserved.reserve(cluster, item, pool.subnet, want, pool.range, name, identify)
+        identify = partial(ctx.requesters.identify, item.id, name)
+        found = await reserved.reserve(ctx.endpoint_ctx, item, pool.subnet, want, pool.range, name, identify)
         ip = next(ip for ip in found.allotted.ips if len(ip) * 8 == pool.subnet.max_prefixlen)
         given = ipaddress.ip_address(ip)
         # If the pool is full, the address is from another subnet of the network, whose prefix length may
@@ -185,7 +189,7 @@ def _as_gateway(item: Item | None, subnet: Prefix, wanted: Ip | None) -> Ip:
     return there
 
 
-async def _give_up(cluster: Cluster, item: Item, ip: bytes) -> None:
+async def _give_up(cluster: Cluster, endpoint_ctx: EndpointContext, item: Item, ip: bytes) -> None:
     """Detach a stale Docker endpoint that holds the address ``ip``.
 
     Docker forgets an endpoint without deleting it if dockerd was killed or meshd was down. The endpoint is
@@ -194,7 +198,7 @@ async def _give_up(cluster: Cluster, item: Item, ip: bytes) -> None:
     for id_ in who_has(cluster, item, ip):
         attachment = cluster.attachments.get(id_)
         if attachment is not None and is_recovered(attachment):
-            await release_vanished(cluster, await gone(cluster, [id_]))
+            await release_vanished(endpoint_ctx, await gone(cluster, [id_]))
         if attachment is None or not attachment.owner.startswith(f"{binding.OWNER}/"):
             continue
         link = attachment.host_if
@@ -204,22 +208,23 @@ async def _give_up(cluster: Cluster, item: Item, ip: bytes) -> None:
             continue
         there = await cluster.reconciler.in_kernel_thread(cluster.kernel.links_exist, [link])
         if link not in there or id_ in cluster.locks.left:
-            await detach(cluster, id_, force=True)
+            await detach(endpoint_ctx, id_, force=True)
 
 
-async def release_address(cluster: Cluster, ask: cnm.ReleaseAddress) -> None:
+async def release_address(ctx: DockerContext, ask: cnm.ReleaseAddress) -> None:
     """Free an address. If a stale endpoint that Docker failed to delete still has it, detach that too.
 
     A request without a pool is ignored: meshd's network driver chose that address, and has already freed it.
     """
+    cluster = ctx.cluster
     if not ask.PoolID:
         return
     pool = Pool.parse(ask.PoolID)
     address = parse_address(ask.Address.partition("/")[0], "address ")
     try:
-        item = await pool.item(cluster)
+        item = await _network_of(cluster, ctx.cluster_lock, pool)
     except NotFound:
         return
     if item is not None:
-        reserved.drop(cluster, item.id, address.packed)
-        await _give_up(cluster, item, address.packed)
+        reserved.drop(cluster, ctx.endpoint_ctx.adoption, item.id, address.packed)
+        await _give_up(cluster, ctx.endpoint_ctx, item, address.packed)

@@ -14,12 +14,12 @@ import trio
 from meshd import shell
 from meshd.docker import driver, ipam, ports
 from meshd.docker import protocol as cnm
+from meshd.docker.context import DockerContext
 from meshd.endpoints.reclaim import reclaim_and_retry
 from meshd.errors import Conflict, Forbidden, MeshdError
 from meshd.http.body import decode
 from meshd.http.credentials import Access
 from meshd.http.exchange import Request, Response, audit
-from meshd.runtime.cluster import Cluster
 
 NO_METHOD = "404 page not found"
 """dockerd takes this text to mean that a plugin does not implement a method."""
@@ -29,12 +29,12 @@ class Method(NamedTuple):
     """One method of the protocol."""
 
     form: type[msgspec.Struct]  # the request type; if it is cnm.Empty, the body is not read
-    call: Callable[[Cluster, Any], Awaitable[object]]  # returns the response, or None for an empty one
+    call: Callable[[DockerContext, Any], Awaitable[object]]  # returns the response, or None for an empty one
     verb: str = ""  # the call's name in the audit log; "" if successful calls are not logged
 
 
 def _always(answer: dict[str, Any]) -> Method:
-    async def call(_cluster: Cluster, _ask: cnm.Empty) -> dict[str, Any]:
+    async def call(_ctx: DockerContext, _ask: cnm.Empty) -> dict[str, Any]:
         return answer
 
     return Method(cnm.Empty, call)
@@ -104,8 +104,9 @@ class PoolsAsked:
 class CnmApi:
     """Answers dockerd. ``handle`` is the request handler for http.Server."""
 
-    def __init__(self, cluster: Cluster, access: Access, *, log: Any = None) -> None:
-        self.cluster = cluster
+    def __init__(self, ctx: DockerContext, access: Access, *, log: Any = None) -> None:
+        self._ctx = ctx
+        self.cluster = ctx.cluster
         self.access = access
         self._pools = PoolsAsked()
         self.log = log if log is not None else structlog.get_logger("meshd.cnm")
@@ -126,7 +127,7 @@ class CnmApi:
                 what = f"uid {request.peer.uid} may not use this socket"
                 raise Forbidden(what, "only dockerd, running as root, may use it")
             ask = cnm.Empty() if method.form is cnm.Empty else decode(request.body, method.form)
-            answer = await reclaim_and_retry(self.cluster, lambda: method.call(self.cluster, ask))
+            answer = await reclaim_and_retry(self._ctx.endpoint_ctx, lambda: method.call(self._ctx, ask))
             self._pools.answered(ask, answer)
         except MeshdError as error:
             record(error.code, error.what)

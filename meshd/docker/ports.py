@@ -11,20 +11,21 @@ import msgspec
 
 from meshd.docker import binding as docker
 from meshd.docker import protocol as cnm
+from meshd.docker.context import DockerContext
 from meshd.docker.driver import live_endpoint
 from meshd.endpoints import amend, publish
 from meshd.errors import BadRequest
 from meshd.http.body import convert
 from meshd.model import EndpointId
 from meshd.plan.publish import Publication, check_count, readable
-from meshd.runtime.cluster import Cluster
 from meshd.runtime.tables import Tables
 
 PORTS = (49153, 65535)  # Docker's own range of host ports for -P and -p PORT
 
 
-async def program(cluster: Cluster, ask: cnm.External) -> cnm.Empty:
+async def program(ctx: DockerContext, ask: cnm.External) -> cnm.Empty:
     """Publish a container's ports."""
+    cluster = ctx.cluster
     options = ask.Options or {}
     bindings = convert(options.get(cnm.PORTMAP) or [], list[cnm.Binding], "-p")
     check_count(len(bindings))
@@ -40,23 +41,29 @@ async def program(cluster: Cluster, ask: cnm.External) -> cnm.Empty:
         return cnm.Empty()
     fixed = [_port(one).wanted for one in bindings if 0 < one.HostPort >= one.HostPortEnd]
     others = [_port(one) for one in bindings if not 0 < one.HostPort >= one.HostPortEnd]
-    await amend.publish_ports(cluster, id_, await publish.choose(cluster, others, fixed))
+    await amend.publish_ports(
+        cluster,
+        ctx.endpoint_ctx.address_ctx.served,
+        id_,
+        await publish.choose(cluster, ctx.endpoint_ctx.address_ctx.served, others, fixed),
+    )
     return cnm.Empty()
 
 
-async def revoke(cluster: Cluster, ask: cnm.OfEndpoint) -> cnm.Empty:
+async def revoke(ctx: DockerContext, ask: cnm.OfEndpoint) -> cnm.Empty:
     """Unpublish an endpoint's ports.
 
     If another endpoint of the container publishes the ports in the other IP family, it takes over both
     families.
     """
+    cluster = ctx.cluster
     id_ = docker.endpoint_of(cluster, ask.NetworkID, ask.EndpointID)
     if id_ is None or id_ not in cluster.endpoints or not cluster.endpoints[id_].published:
         return cnm.UNCHANGED
     if (other := _other_gateway(cluster, id_)) is not None:
         ports = [*_published(cluster, other), *_published(cluster, id_)]
         await amend.redistribute_ports(cluster, {id_: [], other: ports})
-    await amend.publish_ports(cluster, id_, ())
+    await amend.publish_ports(cluster, ctx.endpoint_ctx.address_ctx.served, id_, ())
     return cnm.Empty()
 
 

@@ -18,7 +18,6 @@ import msgspec
 import structlog
 import trio
 
-from meshd.addresses.former import FormerAddresses
 from meshd.addresses.per_family import who_has
 from meshd.docker import binding, engine, joining, starts
 from meshd.docker.datadir import Installation
@@ -27,6 +26,7 @@ from meshd.docker.engine import ContainerFacts
 from meshd.docker.helperlink import HelperError, Verb
 from meshd.docker.starts import Question, Starting, Survey
 from meshd.endpoints import amend
+from meshd.endpoints.context import EndpointContext
 from meshd.endpoints.detach import release_vanished
 from meshd.endpoints.reclaim import gone
 from meshd.endpoints.request import Requester
@@ -49,7 +49,10 @@ ANONYMOUS = ContainerRef(RUNTIME, automatic=True)
 class Requesters:
     """Identifies the containers behind dockerd's requests. ``wake`` starts the helper unit."""
 
-    def __init__(self, cluster: Cluster, proxies: DnsProxies, wake: Callable[[], None]) -> None:
+    def __init__(
+        self, cluster: Cluster, endpoint_ctx: EndpointContext, proxies: DnsProxies, wake: Callable[[], None]
+    ) -> None:
+        self._endpoint_ctx = endpoint_ctx
         self._cluster, self._proxies, self._wake = cluster, proxies, wake
         self._installation = self._load()
         self._turn = trio.StrictFIFOLock()
@@ -61,7 +64,7 @@ class Requesters:
 
         ``name`` is the container's name, if dockerd has sent it.
         """
-        cluster, formers = self._cluster, self._cluster.part(FormerAddresses)
+        cluster, formers = self._cluster, self._endpoint_ctx.former_addresses
         async with self._turn:
             free = [each for each in formers.on(network, RUNTIME) if formers.is_free(each)]
             survey = await self._survey(free)
@@ -74,7 +77,9 @@ class Requesters:
             automatic = (each for each in free if each.container.automatic)
             return Requester(ANONYMOUS, sorted(automatic, key=lambda each: each.index))
         # The container's last endpoint still exists if meshd was down when the container stopped.
-        await release_vanished(cluster, await gone(cluster, cluster.attachments.of_container(container)))
+        await release_vanished(
+            self._endpoint_ctx, await gone(cluster, cluster.attachments.of_container(container))
+        )
         own = formers.of(network, container, DOCKER_IFNAME)
         taken = own and not any(map(formers.is_free, own))
         return Requester(container, [*own, *(self._vacated(network) if taken else ())])
@@ -109,7 +114,7 @@ class Requesters:
     async def hold(self, containers: Iterable[ContainerRef | None] | None = None) -> None:
         """Make containers take turns at their next start. The default is all that are stopped."""
         if containers is None:
-            formers = self._cluster.part(FormerAddresses).values()
+            formers = self._endpoint_ctx.former_addresses.values()
             containers = (each.container for each in formers if not self._is_on(each.container, each.network))
         ids = {each.id for each in containers if each and each.runtime == RUNTIME and each.restartable}
         if ids and self._installation is not None and not self._installation.is_at_least(29):
@@ -134,7 +139,7 @@ class Requesters:
 
     def _vacated(self, network: NetworkId) -> list[FormerAddress]:
         """Return the former addresses of running containers, which are free if those got other ones."""
-        formers = self._cluster.part(FormerAddresses).on(network, RUNTIME)
+        formers = self._endpoint_ctx.former_addresses.on(network, RUNTIME)
         return [each for each in formers if each.container.automatic and self._is_on(each.container, network)]
 
     async def _survey(self, free: Sequence[FormerAddress]) -> Survey | None:
@@ -150,7 +155,7 @@ class Requesters:
         if not (words := await self._ask("survey", msgspec.json.encode(question).decode())):
             return None
         survey = msgspec.json.decode(words[0], type=Survey)
-        if removed := self._cluster.part(FormerAddresses).removed(kept[id_] for id_ in survey.removed):
+        if removed := self._endpoint_ctx.former_addresses.removed(kept[id_] for id_ in survey.removed):
             await self._cluster.commit(removed)
         current = {(each.id, each.saved_ns) for each in survey.starting}
         self._attributed = {key: value for key, value in self._attributed.items() if key in current}

@@ -9,6 +9,7 @@ from meshd.dns.server import Resolver
 from meshd.docker import dnswarning
 from meshd.docker.containernames import SOCKET
 from meshd.http.route import Call, Route
+from meshd.runtime.cluster import Cluster
 
 
 class DockerDnsShape(msgspec.Struct, frozen=True):
@@ -24,12 +25,11 @@ class DockerDnsShape(msgspec.Struct, frozen=True):
     problem: str
 
 
-async def _show_docker_dns(call: Call) -> DockerDnsShape:
+async def _show_docker_dns(cluster: Cluster, resolver: Resolver, call: Call) -> DockerDnsShape:
     """Show how Docker's containers reach the name server."""
-    cluster = call.cluster
     return DockerDnsShape(
         os.access(Path(cluster.settings.host.run_dir, SOCKET), os.W_OK),
-        [*cluster.part(Resolver).current_resolvers],
+        [*resolver.current_resolvers],
         cluster.alarms.get(dnswarning.ALARM.code, ""),
     )
 

@@ -9,11 +9,11 @@ import structlog
 import trio
 
 from meshd.docker import plugin
+from meshd.docker.context import DockerContext
 from meshd.errors import MeshdError
 from meshd.http.credentials import Access
 from meshd.http.listen import Listeners, stand
 from meshd.http.server import ApiServer, Server
-from meshd.runtime.cluster import Cluster
 from meshd.runtime.watchdog import Loop
 
 log = structlog.get_logger("meshd.api")
@@ -34,7 +34,7 @@ class DockerServer:
 
     def __init__(
         self,
-        cluster: Cluster,
+        ctx: DockerContext,
         path: str,
         passed: Sequence[socket.socket],
         troubled: Callable[[str], None],
@@ -43,7 +43,7 @@ class DockerServer:
         access = Access(os.geteuid(), None)
         self._loop = loop or Loop()
         self._server = Server(
-            plugin.CnmApi(cluster, access).handle, access.may_change, refuse=plugin.refuse,
+            plugin.CnmApi(ctx, access).handle, access.may_change, refuse=plugin.refuse,
             body_max_bytes=BODY_MAX_BYTES, connections=CONNECTIONS, loop=self._loop,
         )  # fmt: skip
         self._path = path

@@ -25,21 +25,28 @@ class Holder(NamedTuple):
 
 
 def meshd_answers(
-    cluster: Cluster, caller: Set[EndpointId], client: Client, name: str, holders: Sequence[Holder]
+    cluster: Cluster,
+    resolver: Resolver,
+    service_table: ServiceTable,
+    caller: Set[EndpointId],
+    client: Client,
+    name: str,
+    holders: Sequence[Holder],
 ) -> bool:
     """Return whether meshd answers ``name`` for the container with the endpoints ``caller``."""
     if any(each.endpoints == caller for each in holders):
         return False  # a program may look up its own name to bind to the address
-    table = cluster.part(ServiceTable)
-    services = _services(cluster, table, client, name)
-    others = [each for each in holders if not any(services & table.selecting(id_) for id_ in each.endpoints)]
+    services = _services(cluster, service_table, client, name)
+    others = [
+        each for each in holders if not any(services & service_table.selecting(id_) for id_ in each.endpoints)
+    ]
     owners = [cluster.attachments[id_].owner for id_ in caller if id_ in cluster.attachments]
     if not all(any(binding.owner(each.network) in owner for owner in owners) for each in others):
         return False  # the name belongs to a container on one of Docker's own networks
     if services and not any(client.project in _projects(cluster, each.endpoints) for each in others):
         return True
     has_stranger = any(_projects(cluster, each.endpoints) - {client.project} for each in holders)
-    return has_stranger and cluster.part(Resolver).directory.is_in_project(client, name)
+    return has_stranger and resolver.directory.is_in_project(client, name)
 
 
 def _services(cluster: Cluster, table: ServiceTable, client: Client, name: str) -> set[ServiceId]:

@@ -1,9 +1,9 @@
 """Releases the endpoints of unfinished attaches: nobody moved the veth's container end into the container."""
 
 from meshd.config import VANISHED_GRACE_S
+from meshd.endpoints.context import EndpointContext
 from meshd.endpoints.detach import release_vanished
 from meshd.model import HOST_NETNS, EndpointId
-from meshd.runtime.cluster import Cluster
 
 JOINED_GRACE_S = 300.0
 """The grace period after Docker's Join.
@@ -22,8 +22,9 @@ A container that restarts with the same address gets the same endpoint id.
 class Abandoned:
     """Tracks, for each endpoint, whether its veth's container end has left the host's namespace."""
 
-    def __init__(self, cluster: Cluster) -> None:
-        self._cluster = cluster
+    def __init__(self, ctx: EndpointContext) -> None:
+        self._ctx = ctx
+        self._cluster = ctx.cluster
         # endpoints whose veth's container end has left the host's namespace; they are not checked again
         self._moved: set[Life] = set()
         # when each endpoint was first seen; its creation time is not used, because the wall clock may jump
@@ -31,7 +32,7 @@ class Abandoned:
 
     async def release(self) -> None:
         """Release the endpoints whose veth was never moved into a container. Call periodically."""
-        await release_vanished(self._cluster, await self.find())
+        await release_vanished(self._ctx, await self.find())
 
     async def find(self) -> list[EndpointId]:
         """List the endpoints whose veth still has both ends on the host after their grace period."""

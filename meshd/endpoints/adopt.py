@@ -20,6 +20,7 @@ import structlog
 from meshd.endpoints import originals
 from meshd.endpoints.adoption import Adoption
 from meshd.endpoints.adoption_alarms import ADOPTING, report_outcome, report_waiting
+from meshd.endpoints.context import EndpointContext
 from meshd.endpoints.detach import detach, release
 from meshd.endpoints.records import item_of
 from meshd.endpoints.takeover import take_over
@@ -42,31 +43,32 @@ def lost(tables: Tables) -> list[EndpointId]:
     return [e for e in tables.endpoints.of(tables.me) if e not in tables.attachments]
 
 
-def undecided(cluster: Cluster) -> bool:
+def undecided(cluster: Cluster, adoption: Adoption) -> bool:
     """Return whether devices without a record may still be adopted, in which case none may be deleted."""
-    on = (each.network for each in cluster.part(Adoption).waiting.values())
+    on = (each.network for each in adoption.waiting.values())
     return any(id_ not in cluster.kept or id_ in cluster.networks for id_ in on) or bool(lost(cluster))
 
 
-async def at_start(cluster: Cluster) -> None:
+async def at_start(ctx: EndpointContext) -> None:
     """Find running containers without a record, and adopt those that need no information from peers.
 
     Call before the reconciler starts. Raises KernelError, or Unavailable on a disk error, in which case
     ``adopt`` finishes the work later.
     """
-    cluster.part(Adoption).inherited = dict(cluster.attachments)
+    cluster = ctx.cluster
+    ctx.adoption.inherited = dict(cluster.attachments)
     cluster.locks.left.update(id_ for id_, at in cluster.attachments.items() if recovered.is_recovered(at))
     links = await cluster.reconciler.in_kernel_thread(cluster.kernel.own_links, cluster.mark)
     plugged = {at.host_if for at in cluster.attachments.values() if at.boot_id == cluster.boot_id}
     strange = [name for name, link in links.items() if names.alias_whose(link.alias) and name not in plugged]
     if not strange and not any(_is_unknown_bridge(cluster, link) for link in links.values()):
         return
-    await _read(cluster, strange)
+    await _read(cluster, ctx.adoption, strange)
     try:
-        await _decide(cluster, in_sync=False)
+        await _decide(ctx, in_sync=False)
     finally:
-        records = _records(cluster)
-        if not all(_has_ended(records.get(device)) for device in cluster.part(Adoption).waiting):
+        records = _records(cluster, ctx.adoption)
+        if not all(_has_ended(records.get(device)) for device in ctx.adoption.waiting):
             report_waiting(cluster)
 
 
@@ -75,12 +77,12 @@ def _is_unknown_bridge(cluster: Cluster, link: Link) -> bool:
     return network is not None and link.name == names.bridge(network) and network not in cluster.claims
 
 
-async def _read(cluster: Cluster, strange: Sequence[str]) -> None:
+async def _read(cluster: Cluster, adoption: Adoption, strange: Sequence[str]) -> None:
     """Read the networks and running endpoints from the kernel.
 
     ``strange`` names the endpoint devices that have no attachment record. Only their endpoints are read.
     """
-    ask, kernel, adoption = cluster.reconciler.in_kernel_thread, cluster.kernel, cluster.part(Adoption)
+    ask, kernel = cluster.reconciler.in_kernel_thread, cluster.kernel
     dump = await ask(kernel.dump, cluster.mark)
     ours = dump.ours
     ours.elements = await ask(kernel.held_elements)
@@ -88,47 +90,51 @@ async def _read(cluster: Cluster, strange: Sequence[str]) -> None:
     running = recovered.running(ours, cluster.mark, far_ends, dump.devices)
     adoption.waiting = {each.device: each for each in running}
     if adoption.may_be_old:
-        adoption.outdated = {item.id: item.version for _, item in _candidates(cluster) if item.dead}
+        adoption.outdated = {item.id: item.version for _, item in _candidates(cluster, adoption) if item.dead}
     adoption.networks = recovered.networks(ours, cluster.mark, cluster.me, cluster.wall_ms())
     tunnelled = {name for name, link in ours.links.items() if recovered.is_tunnelled(link)}
     adoption.encrypted = {each.network for each in running if names.vxlan(each.network) in tunnelled}
     adoption.knew_others = recovered.knew_others(ours, (facts.vtep for facts in cluster.hosts.values()))
 
 
-async def adopt(cluster: Cluster) -> None:
+async def adopt(ctx: EndpointContext) -> None:
     """Finish pending adoptions, and release endpoints that have no device on this host.
 
     Call periodically once in sync with peers. Raises KernelError, or Unavailable on a disk error.
     """
-    adoption = cluster.part(Adoption)
+    cluster = ctx.cluster
+    adoption = ctx.adoption
     if adoption.waiting or adoption.networks:
-        await _decide(cluster, in_sync=True)
+        await _decide(ctx, in_sync=True)
         unknown = {each.network for each in adoption.waiting.values()}
         cluster.keep(unknown, encrypted=bool(unknown & adoption.encrypted))
         cluster.alarms.clear(ADOPTING)
-    await _settle_lost(cluster)
+    await _settle_lost(ctx)
     for host in originals.former_identities(cluster):
         for id_ in [*cluster.endpoints.of(host)]:
             await originals.hand_over(cluster, id_)
-    report_outcome(cluster)
+    report_outcome(cluster, ctx.adoption)
 
 
-def adopt_no_more(cluster: Cluster) -> None:
+def adopt_no_more(cluster: Cluster, adoption: Adoption) -> None:
     """Stop adoption as this host leaves, and let the devices of networks without a record be deleted."""
-    cluster.part(Adoption).waiting.clear()
+    adoption.waiting.clear()
     cluster.keep((), encrypted=False)
 
 
-async def _decide(cluster: Cluster, *, in_sync: bool) -> None:
+async def _decide(ctx: EndpointContext, *, in_sync: bool) -> None:
     """Adopt the networks and endpoints that can be adopted now.
 
     An endpoint is given up if its container has exited, or if an existing record contradicts it.
     """
-    adoption = cluster.part(Adoption)
+    cluster = ctx.cluster
+    adoption = ctx.adoption
     alone = not adoption.knew_others and cluster.members.keys() - cluster.gone() <= {cluster.me}
-    adoption.written += await adopt_networks(cluster, adoption.networks, alone=alone)
+    adoption.written += await adopt_networks(
+        cluster, ctx.address_ctx.grant_requests, adoption.networks, alone=alone
+    )
     adoption.networks = {}
-    await _drop_ended(cluster)
+    await _drop_ended(cluster, ctx.adoption)
     due = []
     for each in [*adoption.waiting.values()]:
         network = cluster.networks.get(each.network)
@@ -139,12 +145,12 @@ async def _decide(cluster: Cluster, *, in_sync: bool) -> None:
             adoption.lost_state = True
             del adoption.waiting[each.device]
     if due:
-        await _release_ended(cluster)
-        records = _records(cluster)
+        await _release_ended(ctx)
+        records = _records(cluster, ctx.adoption)
         for each in due:
-            await take_over(cluster, each, records.get(each.device))
+            await take_over(cluster, ctx.adoption, each, records.get(each.device))
             adoption.waiting.pop(each.device, None)
-    report_outcome(cluster)
+    report_outcome(cluster, ctx.adoption)
 
 
 def _lacks_subnet(network: Network, found: RunningEndpoint) -> bool:
@@ -160,12 +166,12 @@ def _has_ended(item: Item | None) -> bool:
     return item is not None and item.dead
 
 
-async def _drop_ended(cluster: Cluster) -> None:
+async def _drop_ended(cluster: Cluster, adoption: Adoption) -> None:
     """Remove containers that have exited from the endpoints that await adoption.
 
     If a network has neither a record nor containers, its --host-access endpoint is removed as well.
     """
-    ask, waiting = cluster.reconciler.in_kernel_thread, cluster.part(Adoption).waiting
+    ask, waiting = cluster.reconciler.in_kernel_thread, adoption.waiting
     for each in [*waiting.values()]:
         if not each.own and await ask(cluster.kernel.far_end, each.device) is None:
             waiting.pop(each.device, None)
@@ -175,23 +181,24 @@ async def _drop_ended(cluster: Cluster) -> None:
             del waiting[each.device]
 
 
-async def _release_ended(cluster: Cluster) -> None:
+async def _release_ended(ctx: EndpointContext) -> None:
     """Release endpoints whose device is gone, so that their addresses and ports do not block an adoption."""
+    cluster = ctx.cluster
     ends = {id_: (names.veth(id_), 0) for id_ in lost(cluster)}
     for id_, at in cluster.attachments.items():
         ends[id_] = at.host_if, at.parent_index if at.boot_id == cluster.boot_id else 0
     ended = await cluster.reconciler.in_kernel_thread(cluster.kernel.ended, dict(ends.values()))
-    running = {each.id[:ID_START] for each in cluster.part(Adoption).waiting.values()}
+    running = {each.id[:ID_START] for each in ctx.adoption.waiting.values()}
     await release(
-        cluster, [id_ for id_, (end, _) in ends.items() if end in ended and id_[:ID_START] not in running]
+        cluster,
+        ctx.former_addresses,
+        [id_ for id_, (end, _) in ends.items() if end in ended and id_[:ID_START] not in running],
     )
 
 
-def _candidates(cluster: Cluster) -> Iterator[tuple[str, Item]]:
+def _candidates(cluster: Cluster, adoption: Adoption) -> Iterator[tuple[str, Item]]:
     """Yield (device name, record) for each record or tombstone that matches an endpoint awaiting adoption."""
-    devices = {
-        (each.network, each.id[:ID_START]): each.device for each in cluster.part(Adoption).waiting.values()
-    }
+    devices = {(each.network, each.id[:ID_START]): each.device for each in adoption.waiting.values()}
     for kind in (Kind.ENDPOINT, Kind.LOCAL_ENDPOINT):
         for item in cluster.store.all(kind):
             if isinstance(item.body, Endpoint | Released):
@@ -200,17 +207,18 @@ def _candidates(cluster: Cluster) -> Iterator[tuple[str, Item]]:
                     yield device, item
 
 
-def _records(cluster: Cluster) -> dict[str, Item]:
+def _records(cluster: Cluster, adoption: Adoption) -> dict[str, Item]:
     """Map the devices that await adoption to their endpoints' records. A live record beats a tombstone."""
-    found, outdated = dict[str, Item](), cluster.part(Adoption).outdated
-    for device, item in _candidates(cluster):
+    found, outdated = dict[str, Item](), adoption.outdated
+    for device, item in _candidates(cluster, adoption):
         if outdated.get(item.id) != item.version and (device not in found or not item.dead):
             found[device] = item
     return found
 
 
-async def _settle_lost(cluster: Cluster) -> None:
+async def _settle_lost(ctx: EndpointContext) -> None:
     """Adopt or release this host's endpoints that have a record from a peer, but no attachment here."""
+    cluster = ctx.cluster
     ask = cluster.reconciler.in_kernel_thread
     for id_ in lost(cluster):
         there = await ask(cluster.kernel.links_exist, [names.veth(id_)])
@@ -221,8 +229,8 @@ async def _settle_lost(cluster: Cluster) -> None:
         twins = [each for each in cluster.attachments if each[:ID_START] == id_[:ID_START]]
         if there and not twins:
             found = RunningEndpoint(id_, body.network, names.veth(id_), body.ifname, body.mac, body.ips)
-            await take_over(cluster, found, item_of(cluster, id_))
+            await take_over(cluster, ctx.adoption, found, item_of(cluster, id_))
             continue
         await originals.hand_over(cluster, id_)
         log.info("endpoint released: its device no longer exists", endpoint=text_id(id_))
-        await detach(cluster, id_)
+        await detach(ctx, id_)

@@ -27,12 +27,12 @@ def report_waiting(cluster: Cluster) -> None:
     cluster.alarms.report(ADOPTING(f"{why}; no endpoint can be added here until that is done", hint))
 
 
-def report_outcome(cluster: Cluster) -> None:
+def report_outcome(cluster: Cluster, adoption: Adoption) -> None:
     """Raise or clear the alarms about lost names and about networks that no host has a record of."""
     said = []
-    if named := _nameless(cluster, cluster.networks):
+    if named := _nameless(cluster, adoption, cluster.networks):
         said.append(f"networks {named} ({networks.NAME_AGAIN})")
-    if named := _nameless(cluster, cluster.endpoints):
+    if named := _nameless(cluster, adoption, cluster.endpoints):
         said.append(f"endpoints {named} (a container gets its name back when it is restarted)")
     rebuilt = "records were lost and have been rebuilt from the kernel's state, without names"
     cluster.alarms.update(ADOPTED, ADOPTED(f"{rebuilt}: {'; '.join(said)}") if said else None)
@@ -44,15 +44,15 @@ def report_outcome(cluster: Cluster) -> None:
     cluster.alarms.update(KEPT, kept if cluster.kept else None)
 
 
-def _nameless(cluster: Cluster, records: Mapping[bytes, Network | Endpoint]) -> str:
+def _nameless(cluster: Cluster, adoption: Adoption, records: Mapping[bytes, Network | Endpoint]) -> str:
     """List the first few adopted networks or endpoints whose original name is still lost, or return ""."""
-    adopted = (id_ for id_ in cluster.part(Adoption).written if id_ in records)
+    adopted = (id_ for id_ in adoption.written if id_ in records)
     return text_first(
         [records[id_].name for id_ in adopted if records[id_].name == recovered.name(id_)], NAMED_MAX
     )
 
 
-def cut_off(cluster: Cluster, devices: Sequence[str]) -> None:
+def cut_off(cluster: Cluster, adoption: Adoption, devices: Sequence[str]) -> None:
     """Report that container devices without a record were deleted.
 
     An alarm is raised only if this host has lost state. Otherwise the devices are usually left over from an
@@ -60,7 +60,7 @@ def cut_off(cluster: Cluster, devices: Sequence[str]) -> None:
     """
     named = text_first(devices, NAMED_MAX)
     log.warning("deleted container devices that have no record", devices=named)
-    if cluster.part(Adoption).lost_state:
+    if adoption.lost_state:
         cluster.alarms.report(
             CUT_OFF(
                 "containers have lost their network, because their endpoint or network was removed or "

@@ -13,6 +13,7 @@ from meshd.model import Attachment, Endpoint, EndpointId, Kind, text_id
 from meshd.networks import networks
 from meshd.plan.changes import ops
 from meshd.plan.publish import Publication, recorded
+from meshd.plan.served import Served
 from meshd.runtime.cluster import Cluster
 
 
@@ -36,7 +37,7 @@ def _with(body: Attachment, fields: Mapping[str, object]) -> Attachment:
 
 
 async def publish_ports(
-    cluster: Cluster, endpoint_id: EndpointId, published: tuple[Publication, ...]
+    cluster: Cluster, served: Served, endpoint_id: EndpointId, published: tuple[Publication, ...]
 ) -> None:
     """Replace a local endpoint's published ports, and wait until the firewall is updated.
 
@@ -49,7 +50,7 @@ async def publish_ports(
     await _amend(cluster, endpoint_id, published=())
     if published and endpoint is not None:
         network = networks.by_id(cluster, endpoint.network)
-        with publish.reserved(cluster, published, endpoint_id):
+        with publish.reserved(cluster, served, published, endpoint_id):
             await publish.check(cluster, network, published)
             await _amend(cluster, endpoint_id, published=texts)
     await cluster.reconciler.settled()

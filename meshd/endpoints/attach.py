@@ -17,8 +17,10 @@ import structlog
 import trio
 
 from meshd.addresses import former, per_family, space
+from meshd.addresses.former import FormerAddresses
 from meshd.addresses.obtain import Recipient
 from meshd.endpoints import firstsync, hostaccess, inherited, lan, publish
+from meshd.endpoints.context import EndpointContext
 from meshd.endpoints.detach import release
 from meshd.endpoints.kernel_errors import delete_link, device_of, explained, refusals
 from meshd.endpoints.limits import check_ports
@@ -44,12 +46,13 @@ log = structlog.get_logger("meshd.attach")
 OTHER_MAC = "choose another MAC address, or omit --mac"
 
 
-async def attach(cluster: Cluster, wanted: CheckedRequest) -> Attached:
+async def attach(ctx: EndpointContext, wanted: CheckedRequest) -> Attached:
     """Attach a namespace to a network, or return the existing endpoint if it matches the request.
 
     Raises BadRequest, NotFound, Conflict (naming the difference, or the holder of a requested resource),
     Unavailable (no free address, or a disk error) or KernelError. Nothing is left behind on failure.
     """
+    cluster = ctx.cluster
     request = wanted.request
     if request.netns.boot_id not in ("", cluster.boot_id):
         what = "netns.boot_id: the namespace belongs to another boot or host"
@@ -62,7 +65,11 @@ async def attach(cluster: Cluster, wanted: CheckedRequest) -> Attached:
         for there in cluster.attachments.at(cluster.boot_id, place):
             if there in cluster.endpoints:
                 found = same(cluster, there, network, wanted)
-                return await renew_device(cluster, found) if there in cluster.reconciler.orphans() else found
+                return (
+                    await renew_device(cluster, ctx.adoption, found)
+                    if there in cluster.reconciler.orphans()
+                    else found
+                )
         facts = networks.facts(network)
         networks.check_takes_endpoints(cluster, facts)
         await firstsync.wait(cluster, network)
@@ -72,10 +79,10 @@ async def attach(cluster: Cluster, wanted: CheckedRequest) -> Attached:
             what = f"allow: {article(facts.driver)} network like {facts.name} is not filtered by meshd"
             raise BadRequest(what, "omit it")
         try:
-            return await _create(cluster, network, wanted)
+            return await _create(ctx, network, wanted)
         except BaseException:
             if facts.host_access:
-                cluster.background(hostaccess.keep, cluster, network)
+                cluster.background(hostaccess.keep, ctx, network)
             raise
 
 
@@ -89,13 +96,14 @@ class _Reserved(NamedTuple):
     warnings: tuple[str, ...]
 
 
-async def _create(cluster: Cluster, network: Item, wanted: CheckedRequest) -> Attached:
+async def _create(ctx: EndpointContext, network: Item, wanted: CheckedRequest) -> Attached:
     """Reserve the endpoint's resources, program the kernel and write the records. Roll back on failure."""
+    cluster = ctx.cluster
     async with AsyncExitStack() as until_recorded:
-        reserved = await _reserve(cluster, network, wanted, until_recorded)
+        reserved = await _reserve(ctx, network, wanted, until_recorded)
         new, where = _described(cluster, network, wanted, reserved), reserved.where
         try:
-            await hostaccess.keep(cluster, network)
+            await hostaccess.keep(ctx, network)
             async with cluster.locks.plugging(new.id):
                 if item_of(cluster, new.id) is not None:
                     # an earlier endpoint with the same id may have left its device behind
@@ -114,30 +122,31 @@ async def _create(cluster: Cluster, network: Item, wanted: CheckedRequest) -> At
         # removed during the attach and has just been restored, or if it is a macvlan or ipvlan network with
         # --host-access.
         if kept or on_lan_with_host:
-            await _check_programmed(cluster, new)
+            await _check_programmed(cluster, ctx.former_addresses, new)
         if wanted.caller:
             cluster.locks.callers[new.id] = wanted.caller
-    space.fetch_ahead(cluster, network)
+    space.fetch_ahead(cluster, ctx.address_ctx.grant_requests, network)
     return new
 
 
 async def _reserve(
-    cluster: Cluster, network: Item, wanted: CheckedRequest, until_recorded: AsyncExitStack
+    ctx: EndpointContext, network: Item, wanted: CheckedRequest, until_recorded: AsyncExitStack
 ) -> _Reserved:
     """Choose a new endpoint's id, MAC and addresses, and reserve those and the ports that it publishes."""
+    cluster = ctx.cluster
     facts, layout, earlier = networks.facts(network), Layout.of(network), wanted.reserved
     id_ = earlier.endpoint if earlier else fresh_endpoint_id(cluster)
     until_recorded.enter_context(cluster.locks.attaching(network.id, facts.name, id_))
-    until_recorded.enter_context(publish.reserved(cluster, wanted.published, id_))
+    until_recorded.enter_context(publish.reserved(cluster, ctx.address_ctx.served, wanted.published, id_))
     warnings = await publish.check(cluster, network, wanted.published, wanted.own_sockets)
     ips, mac, where = layout.wanted(wanted.request.ips), wanted.mac, None
     if mac is not None:
         _check_mac(cluster, network, mac)
         cluster.locks.macs[network.id, mac] = id_
         until_recorded.callback(cluster.locks.macs.pop, (network.id, mac))
-    to = Recipient(cluster, network, layout, id_)
+    to = Recipient(ctx.address_ctx, network, layout, id_)
     if facts.driver in LAN_DRIVERS:
-        where = await until_recorded.enter_async_context(lan.place(cluster, network, mac))
+        where = await until_recorded.enter_async_context(lan.place(cluster, ctx.adoption, network, mac))
         warnings += where.warnings
     allot = partial(lan.claim, to, parent=where.parent) if where else partial(per_family.allot, to)
     if earlier is not None:
@@ -285,7 +294,7 @@ async def clear_strays(cluster: Cluster, pid: int, ifname: str) -> bool:
     return bool(strays)
 
 
-async def _check_programmed(cluster: Cluster, new: Attached) -> None:
+async def _check_programmed(cluster: Cluster, former_addresses: FormerAddresses, new: Attached) -> None:
     """Wait for the kernel changes that follow from the endpoint's records.
 
     If the kernel rejects any of them, removes the endpoint and raises KernelError.
@@ -293,7 +302,7 @@ async def _check_programmed(cluster: Cluster, new: Attached) -> None:
     await cluster.reconciler.settled()
     for op, error in refusals(cluster, new.network, new.attachment):
         with trio.CancelScope(shield=True):
-            await release(cluster, [new.id])
+            await release(cluster, former_addresses, [new.id])
             await delete_link(cluster, new.attachment.host_if)
             raise await explained(cluster, new.network, op, error)
 

@@ -15,6 +15,7 @@ import trio
 from meshd.addresses.former import FormerAddresses
 from meshd.config import TOMBSTONES_MIN
 from meshd.endpoints import lan
+from meshd.endpoints.context import EndpointContext
 from meshd.endpoints.kernel_errors import delete_link
 from meshd.endpoints.records import following, own_item
 from meshd.errors import Conflict, MeshdError, NotFound
@@ -32,7 +33,7 @@ DETACHED_TOGETHER = 50
 
 
 async def detach(
-    cluster: Cluster,
+    ctx: EndpointContext,
     endpoint_id: EndpointId,
     *,
     force: bool = False,
@@ -44,12 +45,13 @@ async def detach(
 
     Raises Conflict for another host's endpoint, and for a --host-access endpoint unless ``force`` is set.
     """
+    cluster = ctx.cluster
     endpoint, attachment = cluster.endpoints.get(endpoint_id), cluster.attachments.get(endpoint_id)
     if endpoint is not None and endpoint.host != cluster.me:
         host = cluster.host_name(endpoint.host)
         raise Conflict(f"endpoint {endpoint.name} is on {host}, not on this host", f"detach it on {host}")
     if attachment is None:
-        return await release(cluster, [endpoint_id])
+        return await release(cluster, ctx.former_addresses, [endpoint_id])
     if attachment.netns_cookie == HOST_NETNS and not force:
         what = f"endpoint {text_id(endpoint_id)} is the host's own endpoint"
         hint = (
@@ -57,19 +59,19 @@ async def detach(
             "when the network is removed"
         )
         raise Conflict(what, hint)
-    return await _unplug(cluster, {endpoint_id: attachment}, ended)
+    return await _unplug(ctx, {endpoint_id: attachment}, ended)
 
 
-async def detach_all(cluster: Cluster, endpoint_ids: Iterable[EndpointId]) -> None:
+async def detach_all(ctx: EndpointContext, endpoint_ids: Iterable[EndpointId]) -> None:
     """Detach local endpoints in batches. Unlike ``detach``, this also accepts --host-access endpoints."""
-    for some in _turns(cluster, endpoint_ids):
-        await _unplug(cluster, some)
+    for some in _turns(ctx.cluster, endpoint_ids):
+        await _unplug(ctx, some)
 
 
-async def detach_all_ahead(cluster: Cluster, endpoint_ids: Iterable[EndpointId]) -> None:
+async def detach_all_ahead(ctx: EndpointContext, endpoint_ids: Iterable[EndpointId]) -> None:
     """Detach local endpoints in batches, without waiting for the kernel to delete their devices."""
-    for some in _turns(cluster, endpoint_ids):
-        await _ahead(cluster, partial(_unplug, cluster, some))
+    for some in _turns(ctx.cluster, endpoint_ids):
+        await _ahead(ctx.cluster, partial(_unplug, ctx, some))
 
 
 def _turns(tables: Tables, endpoint_ids: Iterable[EndpointId]) -> Iterator[dict[EndpointId, Attachment]]:
@@ -81,12 +83,13 @@ def _turns(tables: Tables, endpoint_ids: Iterable[EndpointId]) -> Iterator[dict[
 
 
 async def _unplug(
-    cluster: Cluster, plugged: Mapping[EndpointId, Attachment], ended: Callable[[], None] = lambda: None
+    ctx: EndpointContext, plugged: Mapping[EndpointId, Attachment], ended: Callable[[], None] = lambda: None
 ) -> bool:
     """Release endpoints in one journal entry, then delete their links together.
 
     Locks are acquired in sorted order to avoid deadlock.
     """
+    cluster = ctx.cluster
     async with AsyncExitStack() as locks:
         for place in sorted({place_of(at.netns_cookie, at.ifname, at.owner) for at in plugged.values()}):
             await locks.enter_async_context(cluster.locks.place(place))
@@ -96,7 +99,7 @@ async def _unplug(
         mine = {id_: at for id_, at in plugged.items() if _is_same(cluster.attachments.get(id_), at)}
         if not mine:
             return False
-        gone = await release(cluster, [*mine])
+        gone = await release(cluster, ctx.former_addresses, [*mine])
         ended()
         await cluster.reconciler.settled()  # the reconciler deletes the links in one batch
         for attachment in mine.values():
@@ -105,7 +108,7 @@ async def _unplug(
             at.host_if.startswith(names.CONTAINER_DEVICE) and lan.may_be_made_for(at.parent)
             for at in mine.values()
         ):
-            await lan.sweep(cluster)
+            await lan.sweep(cluster, ctx.adoption)
     return gone
 
 
@@ -114,13 +117,13 @@ def _is_same(now: Attachment | None, before: Attachment) -> bool:
     return now is not None and msgspec.structs.replace(now, container=before.container) == before
 
 
-async def detach_ahead(cluster: Cluster, endpoint_id: EndpointId) -> bool:
+async def detach_ahead(ctx: EndpointContext, endpoint_id: EndpointId) -> bool:
     """Like ``detach``, but return as soon as the tombstone is on disk.
 
     The kernel takes 20-40 ms to delete a link. If the daemon exits first, the reconciler deletes the link
     after the restart. The interface name in the namespace stays locked until the link is gone.
     """
-    return await _ahead(cluster, lambda ended: detach(cluster, endpoint_id, ended=ended))
+    return await _ahead(ctx.cluster, lambda ended: detach(ctx, endpoint_id, ended=ended))
 
 
 async def _ahead(cluster: Cluster, end: Callable[[Callable[[], None]], Awaitable[bool]]) -> bool:
@@ -152,13 +155,15 @@ async def _ahead(cluster: Cluster, end: Callable[[Callable[[], None]], Awaitable
     return outcome
 
 
-async def release(cluster: Cluster, endpoint_ids: Sequence[EndpointId]) -> bool:
+async def release(
+    cluster: Cluster, former_addresses: FormerAddresses, endpoint_ids: Sequence[EndpointId]
+) -> bool:
     """Write the tombstones of local endpoints in one journal entry. Return False if none was live."""
     ended = [item for endpoint_id in endpoint_ids if (item := own_item(cluster, endpoint_id)) is not None]
     forget = [Key(Kind.ATTACHMENT, e) for e in endpoint_ids if e in cluster.attachments]
     if ended or forget:
         tombstones = [_tombstone(cluster, item) for item in ended]
-        formers, replaced = cluster.part(FormerAddresses).remember(endpoint_ids, cluster.wall_ms())
+        formers, replaced = former_addresses.remember(endpoint_ids, cluster.wall_ms())
         await cluster.commit([*tombstones, *formers], [*forget, *replaced, *_old_local_tombstones(cluster)])
     # An endpoint that was rewritten while its tombstone was being committed needs another tombstone.
     while again := [item for old in ended if (item := own_item(cluster, old.id)) is not None]:
@@ -182,22 +187,23 @@ def _old_local_tombstones(tables: Tables) -> list[Key]:
     return [Key(Kind.LOCAL_ENDPOINT, id_) for id_ in ended] if len(ended) > TOMBSTONES_MIN else []
 
 
-async def release_vanished(cluster: Cluster, endpoint_ids: Iterable[EndpointId]) -> None:
+async def release_vanished(ctx: EndpointContext, endpoint_ids: Iterable[EndpointId]) -> None:
     """Detach endpoints whose links vanished with their namespaces, unless they were reattached meanwhile."""
+    cluster = ctx.cluster
     vanished = {endpoint_id: cluster.attachments.get(endpoint_id) for endpoint_id in endpoint_ids}
     for endpoint_id, attachment in vanished.items():
         endpoint = cluster.endpoints.get(endpoint_id)
         if endpoint is None or cluster.attachments.get(endpoint_id) != attachment:
             continue
-        if await detach(cluster, endpoint_id):
+        if await detach(ctx, endpoint_id):
             log.info("endpoint released: its link is gone", endpoint=text_id(endpoint_id), name=endpoint.name)
 
 
-async def release_other_boots(cluster: Cluster) -> int:
+async def release_other_boots(cluster: Cluster, former_addresses: FormerAddresses) -> int:
     """Release endpoints from earlier boots, whose namespaces are gone, and count them. Call once at start."""
     left = [e for e, attachment in cluster.attachments.items() if attachment.boot_id != cluster.boot_id]
     if left:
-        await release(cluster, left)
+        await release(cluster, former_addresses, left)
         log.info("released endpoints left from an earlier boot", endpoints=len(left))
     return len(left)
 

@@ -3,16 +3,17 @@
 from collections.abc import Iterator
 from functools import partial
 
-from meshd.addresses.confirmations import Confirmations
+from meshd.addresses.context import AddressContext
 from meshd.addresses.former import FormerAddresses
 from meshd.alarms import Alarm
 from meshd.config import UNDERLAY_CHECK_S
 from meshd.dns.server import Resolver
 from meshd.endpoints import hostaccess, inherited, reserved, staleflows, views
 from meshd.endpoints.abandoned import Abandoned
-from meshd.endpoints.adopt import adopt
+from meshd.endpoints.adopt import adopt, undecided
 from meshd.endpoints.adoption import Adoption
 from meshd.endpoints.adoption_alarms import cut_off
+from meshd.endpoints.context import EndpointContext
 from meshd.endpoints.detach import release_vanished
 from meshd.endpoints.limits import NeighbourWatch
 from meshd.endpoints.orphans import PARENT_GONE, Orphans
@@ -23,7 +24,6 @@ from meshd.endpoints.voided import Voided
 from meshd.feature import Feature
 from meshd.messages import RowsAsk, RowsTold
 from meshd.model import Endpoint, Kind, Network, NetworkId
-from meshd.networks.grant_requests import GrantRequests
 from meshd.networks.removal import on_endpoint_gone
 from meshd.node.core import ROLLED_BACK
 from meshd.runtime.cluster import Cluster
@@ -41,23 +41,23 @@ class EndpointsFeature(Feature):
     def __init__(
         self,
         cluster: Cluster,
-        grant_requests: GrantRequests,
-        confirmations: Confirmations,
+        address_ctx: AddressContext,
         former_addresses: FormerAddresses,
         resolver: Resolver,
     ) -> None:
         self.cluster = cluster
         self.resolver = resolver
         self.adoption = Adoption()
+        self.ctx = EndpointContext(cluster, address_ctx, former_addresses, self.adoption)
         self.propagation = Propagation(cluster)
         self.voided = Voided(cluster)
-        self.stale_flows = staleflows.StaleFlows(cluster)
-        self.listings = views.Listings(partial(views.endpoints, cluster))
+        self.stale_flows = staleflows.StaleFlows(cluster, address_ctx.served)
+        self.listings = views.Listings(partial(views.endpoints, cluster, resolver))
 
     def hooks(self) -> Iterator[Hooks]:
         """Release, adopt and update endpoints."""
         cluster, adoption, propagation = self.cluster, self.adoption, self.propagation
-        abandoned, orphans = Abandoned(cluster), Orphans()
+        abandoned, orphans = Abandoned(self.ctx), Orphans(self.ctx)
 
         def alarm_raised(alarm: Alarm) -> None:
             adoption.lost_state |= alarm.kind is ROLLED_BACK
@@ -66,15 +66,15 @@ class EndpointsFeature(Feature):
             if any(
                 isinstance(each, Network) and is_kubernetes(each) for each in (change.body, change.former)
             ):
-                cluster.background(hostaccess.follow, cluster, change.key.id)
+                cluster.background(hostaccess.follow, self.ctx, change.key.id)
 
         def endpoint_changed(change: Change) -> None:
             self.stale_flows.changed(change)
             if change.body is None and isinstance(change.former, Endpoint):
-                cluster.background(_endpoint_gone, cluster, change.former.network)
+                cluster.background(_endpoint_gone, self.ctx, change.former.network)
 
         async def check_orphans() -> None:
-            cluster.alarms.update(PARENT_GONE, await orphans.look(cluster))
+            cluster.alarms.update(PARENT_GONE, await orphans.look())
 
         async def check_sockets() -> None:
             cluster.alarms.update(SHADOWED, await shadowed(cluster))
@@ -83,41 +83,45 @@ class EndpointsFeature(Feature):
             # First rewrite the records of running endpoints that this host's floor has voided. Otherwise
             # adoption would treat those records as lost.
             await self.voided.revive()
-            await adopt(cluster)
+            await adopt(self.ctx)
 
         yield Hooks(
-            parts=[propagation, adoption, self.voided, self.stale_flows, self.listings],
             on_record={
                 Kind.NETWORK: network_changed,
                 Kind.LOCAL_NETWORK: network_changed,
                 Kind.ENDPOINT: endpoint_changed,
                 Kind.LOCAL_ENDPOINT: endpoint_changed,
             },
-            on_event={Alarm: alarm_raised, DevicesCutOff: lambda event: cut_off(cluster, event.devices)},
-            on_message={RowsAsk: partial(cluster.background, propagation.asked), RowsTold: propagation.told},
+            on_event={
+                Alarm: alarm_raised,
+                DevicesCutOff: lambda event: cut_off(cluster, adoption, event.devices),
+            },
+            on_message={RowsAsk: cluster.in_background(propagation.asked), RowsTold: propagation.told},
+            blocks_deletions=[lambda: bool(self.voided.records) or undecided(cluster, adoption)],
             jobs=[
-                Job(lambda: release_vanished(cluster, cluster.reconciler.vanished(cluster.now()))),
+                Job(lambda: release_vanished(self.ctx, cluster.reconciler.vanished(cluster.now()))),
                 Job(abandoned.release),
                 Job(self.stale_flows.delete, every_s=staleflows.EVERY_S),
                 Job(check_orphans),
                 Job(partial(inherited.refresh_all, cluster)),
-                Job(lambda: reserved.expire(cluster, cluster.now())),
+                Job(lambda: reserved.expire(cluster, adoption, cluster.now())),
                 Job(recover, needs_sync=True),
                 Job(cluster.collect_tombstones),
                 Job(NeighbourWatch(cluster).check, every_s=UNDERLAY_CHECK_S),
                 Job(check_sockets, every_s=UNDERLAY_CHECK_S),
-                Job(partial(hostaccess.keep_all, cluster)),
+                Job(partial(hostaccess.keep_all, self.ctx)),
             ],
         )
 
 
-async def _endpoint_gone(cluster: Cluster, network: NetworkId) -> None:
+async def _endpoint_gone(ctx: EndpointContext, network: NetworkId) -> None:
     """Clean up a network after one of its endpoints was deleted.
 
     If the network has no endpoints left, this finishes its pending removal. If it has no local containers
     left, this releases this host's --host-access endpoint, except on a Kubernetes network.
     """
+    cluster = ctx.cluster
     await on_endpoint_gone(cluster, network)
     item = cluster.store.get(Kind.NETWORK, network)
     if item is not None and not item.dead:
-        cluster.background(hostaccess.keep, cluster, item)
+        cluster.background(hostaccess.keep, ctx, item)

@@ -19,6 +19,7 @@ from meshd.addresses import per_family
 from meshd.addresses.obtain import Recipient
 from meshd.endpoints import inherited, lan
 from meshd.endpoints.adoption import Adoption
+from meshd.endpoints.context import EndpointContext
 from meshd.endpoints.detach import release
 from meshd.endpoints.records import first_item, following, fresh_endpoint_id, item_of
 from meshd.errors import MeshdError
@@ -36,11 +37,12 @@ from meshd.state.networks.lan import LAN_DRIVERS
 _UNFIT = re.compile(r"[^A-Za-z0-9_.-]")
 
 
-async def keep(cluster: Cluster, network: Item) -> None:
+async def keep(ctx: EndpointContext, network: Item) -> None:
     """Create or release this host's --host-access endpoint on a network, as needed.
 
     Raises Unavailable if there is no free address, or on a disk error.
     """
+    cluster = ctx.cluster
     if not networks.facts(network).host_access:
         return
     async with cluster.locks.hosting(network.id):
@@ -48,42 +50,44 @@ async def keep(cluster: Cluster, network: Item) -> None:
         permanent = _is_permanent(cluster, network.id)
         if mine is None and not cluster.allocation_stopped:
             if others:
-                await _create(cluster, network)
-            elif permanent and not _may_be_adopted(cluster, network.id):
+                await _create(ctx, network)
+            elif permanent and not _may_be_adopted(cluster, ctx.adoption, network.id):
                 await encryption.check(cluster, networks.facts(network))
-                await _create(cluster, network)
+                await _create(ctx, network)
         elif mine is not None and not others and not permanent:
-            await release(cluster, [mine])
+            await release(cluster, ctx.former_addresses, [mine])
             if networks.facts(network).driver in LAN_DRIVERS:
                 await cluster.reconciler.settled()
-                await lan.sweep(cluster)
+                await lan.sweep(cluster, ctx.adoption)
         elif mine is not None and cluster.endpoints[mine].ifname != _device(network):
             await _rename(cluster, network, mine)
 
 
-async def follow(cluster: Cluster, network_id: NetworkId) -> None:
+async def follow(ctx: EndpointContext, network_id: NetworkId) -> None:
     """Create or release this host's --host-access endpoint after a network's record has changed."""
+    cluster = ctx.cluster
     if network_id in cluster.networks:
-        await keep(cluster, networks.by_id(cluster, network_id))
+        await keep(ctx, networks.by_id(cluster, network_id))
         return
     async with cluster.locks.hosting(network_id):
         item = cluster.store.get(Kind.NETWORK, network_id)
         mine, others = _here(cluster, network_id)
         if item is not None and item.dead and mine is not None and not others:
-            await release(cluster, [mine])
+            await release(cluster, ctx.former_addresses, [mine])
 
 
-async def keep_all(cluster: Cluster) -> None:
+async def keep_all(ctx: EndpointContext) -> None:
     """Create or release this host's --host-access endpoint on every network, as needed.
 
     If that fails for a network, the others are still handled, and the first error is then raised.
     """
+    cluster = ctx.cluster
     refused: list[MeshdError] = []
     with_access = [id_ for id_, network in cluster.networks.items() if network.host_access]
     removed = cluster.endpoints.networks_of(cluster.me) - cluster.networks.keys()
     for network_id in (*with_access, *removed):
         try:
-            await follow(cluster, network_id)
+            await follow(ctx, network_id)
         except MeshdError as error:
             refused.append(error)
     if refused:
@@ -105,11 +109,11 @@ def _is_permanent(tables: Tables, network_id: NetworkId) -> bool:
     return network is not None and is_kubernetes(network) and not network.removing
 
 
-def _may_be_adopted(cluster: Cluster, network_id: NetworkId) -> bool:
+def _may_be_adopted(cluster: Cluster, adoption: Adoption, network_id: NetworkId) -> bool:
     """Return whether the kernel may have a --host-access device whose records were lost (adopt.py)."""
     return (
         not cluster.ready
-        or any(each.network == network_id for each in cluster.part(Adoption).waiting.values())
+        or any(each.network == network_id for each in adoption.waiting.values())
         or any(id_ not in cluster.attachments for id_ in cluster.endpoints.at(network_id, cluster.me))
     )
 
@@ -149,13 +153,13 @@ def _device(network: Item) -> str:
     return names.shim(network.id) if on_the_lan else names.host(network.id)
 
 
-async def _create(cluster: Cluster, network: Item) -> None:
+async def _create(ctx: EndpointContext, network: Item) -> None:
     """Allocate an address and record this host's --host-access endpoint. The reconciler adds the device."""
-    to = Recipient(cluster, network, Layout.of(network), fresh_endpoint_id(cluster))
+    to = Recipient(ctx.address_ctx, network, Layout.of(network), fresh_endpoint_id(ctx.cluster))
     if networks.facts(network).driver not in LAN_DRIVERS:
         await _write(to, await per_family.allot(to))
         return
-    async with lan.place(cluster, network, None) as where:
+    async with lan.place(ctx.cluster, ctx.adoption, network, None) as where:
         await _write(to, await lan.claim(to, (), where.parent), where.parent)
 
 

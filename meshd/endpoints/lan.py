@@ -58,7 +58,9 @@ class ChosenParent(msgspec.Struct, frozen=True):
 
 
 @asynccontextmanager
-async def place(cluster: Cluster, network: Item, wanted_mac: bytes | None) -> AsyncIterator[ChosenParent]:
+async def place(
+    cluster: Cluster, adoption: Adoption, network: Item, wanted_mac: bytes | None
+) -> AsyncIterator[ChosenParent]:
     """Find and check a new endpoint's parent interface. meshd does not delete it during the attach.
 
     Raises BadRequest, Conflict, Unavailable or KernelError.
@@ -83,7 +85,7 @@ async def place(cluster: Cluster, network: Item, wanted_mac: bytes | None) -> As
         cluster.locks.parents[parent.name] -= 1
         if vlan_of(parent.name) is not None:
             with trio.CancelScope(shield=True):
-                await sweep(cluster)
+                await sweep(cluster, adoption)
         raise
     cluster.locks.parents[parent.name] -= 1
 
@@ -359,7 +361,7 @@ def may_be_made_for(parent: str) -> bool:
     return not parent or vlan_of(parent) is not None
 
 
-async def sweep(cluster: Cluster) -> None:
+async def sweep(cluster: Cluster, adoption: Adoption) -> None:
     """Delete unused VLAN sub-interfaces that meshd created. Failures are retried on the next call.
 
     A VLAN stays if it has an address, is a port of a bridge, or carries another program's device.
@@ -368,7 +370,7 @@ async def sweep(cluster: Cluster) -> None:
         try:
             found = await cluster.reconciler.in_kernel_thread(cluster.kernel.lan.vlans, cluster.mark)
             for name in found:
-                wanted = cluster.locks.parents[name] or cluster.part(Adoption).waits_on(name)
+                wanted = cluster.locks.parents[name] or adoption.waits_on(name)
                 if wanted or await _users(cluster, name):
                     continue
                 device = await _read(cluster, name)

@@ -11,6 +11,7 @@ import structlog
 
 from meshd.alarms import Alarm, AlarmKind
 from meshd.endpoints import lan
+from meshd.endpoints.context import EndpointContext
 from meshd.endpoints.detach import release_vanished
 from meshd.model import EndpointId
 from meshd.runtime.cluster import Cluster
@@ -24,33 +25,36 @@ NAMED_MAX = 5  # endpoints listed in one line of `status`
 class Orphans:
     """Reports, once each, the endpoints whose device was deleted together with its parent interface."""
 
-    def __init__(self) -> None:
-        self._told: set[EndpointId] = set()
+    def __init__(self, ctx: EndpointContext) -> None:
+        self._ctx = ctx
+        self._cluster = ctx.cluster
+        self._reported: set[EndpointId] = set()
 
-    async def look(self, cluster: Cluster) -> Alarm | None:
+    async def look(self) -> Alarm | None:
         """Check the endpoints whose parent interface is gone, and return an alarm if any remain.
 
         Such an endpoint is released if its namespace is gone too, and is otherwise reported.
 
         Raises Unavailable on a disk error.
         """
+        cluster = self._cluster
         await lan.tend(cluster)
         lost = {id_: why for id_, why in cluster.reconciler.orphans().items() if id_ in cluster.attachments}
         ended = [id_ for id_ in lost if namespace_ended(cluster.attachments[id_].netns_path)]
-        await release_vanished(cluster, ended)
+        await release_vanished(self._ctx, ended)
         lost = {id_: why for id_, why in lost.items() if id_ not in ended and id_ in cluster.endpoints}
-        for id_ in lost.keys() - self._told:
-            told = endpoint_fields(cluster, id_, cluster.endpoints[id_])
-            log.warning("endpoint-stale", **told, why=lost[id_])
-            cluster.events.publish("endpoint-stale", **told, why=lost[id_])
-        self._told = set(lost)
-        return PARENT_GONE(_said(cluster, lost)) if lost else None
+        for id_ in lost.keys() - self._reported:
+            fields = endpoint_fields(cluster, id_, cluster.endpoints[id_])
+            log.warning("endpoint-stale", **fields, why=lost[id_])
+            cluster.events.publish("endpoint-stale", **fields, why=lost[id_])
+        self._reported = set(lost)
+        return PARENT_GONE(_summary(cluster, lost)) if lost else None
 
 
-def _said(cluster: Cluster, lost: Mapping[EndpointId, str]) -> str:
-    told = [f"{cluster.endpoints[id_].name}: {reason}" for id_, reason in lost.items()]
-    more = [f"and {len(told) - NAMED_MAX} more endpoints"] if len(told) > NAMED_MAX else []
-    return "; ".join([*told[:NAMED_MAX], *more])
+def _summary(cluster: Cluster, lost: Mapping[EndpointId, str]) -> str:
+    lines = [f"{cluster.endpoints[id_].name}: {reason}" for id_, reason in lost.items()]
+    more = [f"and {len(lines) - NAMED_MAX} more endpoints"] if len(lines) > NAMED_MAX else []
+    return "; ".join([*lines[:NAMED_MAX], *more])
 
 
 def namespace_ended(path: str) -> bool:

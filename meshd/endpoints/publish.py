@@ -24,6 +24,7 @@ from meshd.model import EndpointId, Item, Network, text_ip
 from meshd.networks import networks
 from meshd.plan.elements import PROTOCOLS
 from meshd.plan.publish import PortIndex, Publication, apart, check_count, joined, parse_all, recorded
+from meshd.plan.served import Served
 from meshd.runtime.cluster import Cluster
 from meshd.state.networks.lan import LAN_DRIVERS
 
@@ -155,7 +156,7 @@ class Choice(NamedTuple):
 
 
 async def choose(
-    cluster: Cluster, wanted: Iterable[Choice], fixed: Iterable[Publication] = ()
+    cluster: Cluster, served: Served, wanted: Iterable[Choice], fixed: Iterable[Publication] = ()
 ) -> tuple[Publication, ...]:
     """Choose a free host port for each of ``wanted``, and return the endpoint's list of published ports.
 
@@ -185,7 +186,7 @@ async def choose(
                 and next(taken.clashing(one), None) is None
                 and next(cluster.locks.publishing.clashing(one), None) is None
                 and next(cluster.published.clashing(one), None) is None
-                and next(cluster.served.clashing(one), None) is None
+                and next(served.clashing(one), None) is None
             ):
                 if choice.anywhere:
                     begin += step + 1  # the next random choice continues from here, so the ports are adjacent
@@ -225,12 +226,14 @@ def _takes(listener: Listener | ForeignPort, one: Publication) -> bool:
 
 
 @contextmanager
-def reserved(cluster: Cluster, wanted: Sequence[Publication], endpoint: EndpointId) -> Iterator[None]:
+def reserved(
+    cluster: Cluster, served: Served, wanted: Sequence[Publication], endpoint: EndpointId
+) -> Iterator[None]:
     """Reserve ports for an endpoint that is being created. Raises InUse naming the holder of a port."""
     coming = cluster.locks.publishing
     for one in wanted:
-        for service, ports in cluster.served.clashing(one):
-            port, name = f"{ports.clash(one)}/{ports.protocol}", cluster.served.services[service].name
+        for service, ports in served.clashing(one):
+            port, name = f"{ports.clash(one)}/{ports.protocol}", served.services[service].name
             where = "all hosts" if ports.where is None else ports.called()
             what = f"port {port} is published on {where} by service {name}"
             raise Conflict(f"published: {what}", "choose another host port, or unpublish that service")

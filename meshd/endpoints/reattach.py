@@ -8,6 +8,7 @@ from collections.abc import Iterable
 import msgspec
 
 from meshd.endpoints import inherited, lan
+from meshd.endpoints.adoption import Adoption
 from meshd.endpoints.records import following, own_item
 from meshd.endpoints.request import Attached, CheckedRequest
 from meshd.errors import Conflict, InUse
@@ -57,13 +58,13 @@ def _sorted(words: Iterable[str]) -> str:
     return ", ".join(sorted(set(words)))
 
 
-async def renew_device(cluster: Cluster, found: Attached) -> Attached:
+async def renew_device(cluster: Cluster, adoption: Adoption, found: Attached) -> Attached:
     """Recreate an endpoint's device that was deleted with its parent interface (plan/host/orphans.py).
 
     The endpoint keeps its addresses. Raises as ``attach`` does, leaving the endpoint unchanged.
     """
     id_, network, endpoint = found.id, found.network, found.endpoint
-    async with cluster.locks.plugging(id_), lan.place(cluster, network, None) as where:
+    async with cluster.locks.plugging(id_), lan.place(cluster, adoption, network, None) as where:
         attachment = msgspec.structs.replace(
             found.attachment, parent=where.parent.name, parent_index=where.parent.index
         )

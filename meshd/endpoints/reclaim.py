@@ -10,6 +10,7 @@ from collections.abc import Awaitable, Callable, Iterable
 from typing import TypeVar
 
 from meshd import shell
+from meshd.endpoints.context import EndpointContext
 from meshd.endpoints.detach import release_vanished
 from meshd.errors import InUse
 from meshd.model import HOST_NETNS, EndpointId
@@ -21,11 +22,12 @@ from meshd.swim.members import State
 T = TypeVar("T")
 
 
-async def reclaim_and_retry(cluster: Cluster, attempt: Callable[[], Awaitable[T]]) -> T:
+async def reclaim_and_retry(ctx: EndpointContext, attempt: Callable[[], Awaitable[T]]) -> T:
     """Call ``attempt``. If it conflicts with endpoints of dead containers, release them and retry.
 
     Raises as ``attempt`` does.
     """
+    cluster = ctx.cluster
     while True:
         try:
             return await attempt()
@@ -38,7 +40,7 @@ async def reclaim_and_retry(cluster: Cluster, attempt: Callable[[], Awaitable[T]
                 if isinstance(error, InUse):
                     error.hint += _forget_hint(cluster, holders)
                 raise
-            await release_vanished(cluster, sorted(ended))
+            await release_vanished(ctx, sorted(ended))
             if ended & cluster.attachments.keys():
                 raise
 

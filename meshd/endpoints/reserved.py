@@ -12,6 +12,8 @@ import msgspec
 from meshd.addresses import former, per_family, space
 from meshd.addresses.obtain import Recipient
 from meshd.endpoints import lan
+from meshd.endpoints.adoption import Adoption
+from meshd.endpoints.context import EndpointContext
 from meshd.endpoints.records import fresh_endpoint_id
 from meshd.endpoints.request import Requester
 from meshd.model import EndpointId, Item, NetworkId
@@ -27,7 +29,7 @@ RESERVED_S = 60.0
 
 
 async def reserve(
-    cluster: Cluster,
+    ctx: EndpointContext,
     network: Item,
     subnet: Prefix,
     want: bytes | None,
@@ -44,6 +46,7 @@ async def reserve(
     Docker asks for an endpoint's IPv4 and IPv6 addresses in separate calls. The first call reserves both, and
     the second returns that reservation. Raises the same errors as attach.
     """
+    cluster = ctx.cluster
     earlier = _other_half(cluster, network.id, subnet, want, within)
     if earlier is not None:
         both = msgspec.structs.replace(earlier, families=earlier.families | {subnet.version})
@@ -52,11 +55,11 @@ async def reserve(
     facts = networks.facts(network)
     networks.check_takes_endpoints(cluster, facts)
     requester = await identify() if identify is not None and want is None else Requester()
-    to = Recipient(cluster, network, _first(Layout.of(network), subnet), fresh_endpoint_id(cluster))
+    to = Recipient(ctx.address_ctx, network, _first(Layout.of(network), subnet), fresh_endpoint_id(cluster))
 
     async def allot(wanted: tuple[bytes, ...]) -> Allotted:
         if facts.driver in LAN_DRIVERS:
-            async with lan.place(cluster, network, None) as where:
+            async with lan.place(cluster, ctx.adoption, network, None) as where:
                 return await lan.claim(to, wanted, where.parent, alone=True)
         if within is not None and not wanted:
             return await per_family.allot_within(to, within)
@@ -70,7 +73,7 @@ async def reserve(
     named = want is not None or recovered is not None
     made = Reserved(network.id, to.endpoint, allotted, until, families, named, container, requester.container)
     cluster.locks.reserved[to.endpoint] = made
-    space.fetch_ahead(cluster, network)
+    space.fetch_ahead(cluster, ctx.address_ctx.grant_requests, network)
     return made
 
 
@@ -118,12 +121,13 @@ def find(cluster: Cluster, network: NetworkId, ips: Collection[bytes]) -> list[R
     ]
 
 
-async def take(cluster: Cluster, network: Item, ips: tuple[bytes, ...]) -> Reserved | None:
+async def take(ctx: EndpointContext, network: Item, ips: tuple[bytes, ...]) -> Reserved | None:
     """Remove and return the reservation for an endpoint that is now being created.
 
     The addresses remain allocated. If the IPv4 and the IPv6 address were reserved separately, the two
     reservations are merged. If that fails, both are freed, and the errors are those of attach.
     """
+    cluster = ctx.cluster
     found = find(cluster, network.id, ips)
     for reserved in found:
         del cluster.locks.reserved[reserved.endpoint]
@@ -135,24 +139,26 @@ async def take(cluster: Cluster, network: Item, ips: tuple[bytes, ...]) -> Reser
         return first
     mine = frozenset(reserved.endpoint for reserved in found)
     try:
-        allotted = await per_family.allot(Recipient(cluster, network, layout, first.endpoint, mine), ips)
+        allotted = await per_family.allot(
+            Recipient(ctx.address_ctx, network, layout, first.endpoint, mine), ips
+        )
     except BaseException:
-        free(cluster, network.id, first.endpoint)
+        free(cluster, ctx.adoption, network.id, first.endpoint)
         raise
     finally:
         for reserved in others:
-            free(cluster, network.id, reserved.endpoint)
+            free(cluster, ctx.adoption, network.id, reserved.endpoint)
     return msgspec.structs.replace(first, allotted=allotted, named=any(reserved.named for reserved in found))
 
 
-def drop(cluster: Cluster, network: NetworkId, ip: bytes) -> None:
+def drop(cluster: Cluster, adoption: Adoption, network: NetworkId, ip: bytes) -> None:
     """Free an address, if it is reserved."""
     for reserved in find(cluster, network, (ip,)):
         del cluster.locks.reserved[reserved.endpoint]
-        free(cluster, network, reserved.endpoint)
+        free(cluster, adoption, network, reserved.endpoint)
 
 
-def free(cluster: Cluster, network: NetworkId, endpoint: EndpointId) -> None:
+def free(cluster: Cluster, adoption: Adoption, network: NetworkId, endpoint: EndpointId) -> None:
     """Undo a reservation, unless its endpoint now exists.
 
     A VLAN sub-interface that was created to probe the LAN is deleted too, unless it is in use.
@@ -162,12 +168,12 @@ def free(cluster: Cluster, network: NetworkId, endpoint: EndpointId) -> None:
     cluster.usage.unreserve(endpoint)
     facts = cluster.networks.get(network)
     if facts is not None and facts.driver in LAN_DRIVERS and lan.may_be_made_for(parent_of(facts) or ""):
-        cluster.background(lan.sweep, cluster)
+        cluster.background(lan.sweep, cluster, adoption)
 
 
-def expire(cluster: Cluster, now: float) -> None:
+def expire(cluster: Cluster, adoption: Adoption, now: float) -> None:
     """Free the reservations that have expired by ``now``."""
     for reserved in list(cluster.locks.reserved.values()):
         if reserved.until <= now:
             del cluster.locks.reserved[reserved.endpoint]
-            free(cluster, reserved.network, reserved.endpoint)
+            free(cluster, adoption, reserved.network, reserved.endpoint)

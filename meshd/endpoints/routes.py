@@ -2,19 +2,22 @@
 
 from typing import Annotated
 
-from meshd.endpoints import propagation, views
+from meshd.dns.server import Resolver
+from meshd.endpoints import views
 from meshd.endpoints.attach import attach
+from meshd.endpoints.context import EndpointContext
 from meshd.endpoints.detach import detach, find
-from meshd.endpoints.propagation import Propagation
+from meshd.endpoints.propagation import Propagation, away
 from meshd.endpoints.reclaim import reclaim_and_retry
 from meshd.endpoints.request import Attached, AttachRequest, check
 from meshd.endpoints.steps import NamespaceState, StepShape, steps_for
-from meshd.endpoints.views import AttachedShape, EndpointShape, ReachedShape
+from meshd.endpoints.views import AttachedShape, EndpointShape, Listings, ReachedShape
 from meshd.errors import BadRequest, NotFound
 from meshd.http.exchange import Response
-from meshd.http.route import REMOVED, Call, Content, Made, Query, RemovedShape, Route
+from meshd.http.route import REMOVED, Call, Content, Made, Query, RemovedShape, Route, hosts_named
 from meshd.networks import networks
 from meshd.networks.removal import remove_network
+from meshd.runtime.cluster import Cluster
 
 U64_DIGITS = 20
 ENDPOINT_FILTERS = (
@@ -25,13 +28,15 @@ ENDPOINT_FILTERS = (
 )
 
 
-async def _remove_network(call: Call) -> RemovedShape:
+async def _remove_network(ctx: EndpointContext, call: Call) -> RemovedShape:
     """Remove a network that has no endpoints."""
-    await reclaim_and_retry(call.cluster, lambda: remove_network(call.cluster, call.part))
+    await reclaim_and_retry(ctx, lambda: remove_network(ctx.cluster, call.path_value))
     return REMOVED
 
 
-async def _list_endpoints(call: Call) -> Annotated[Response, Content(list[EndpointShape])]:
+async def _list_endpoints(
+    cluster: Cluster, listings: Listings, call: Call
+) -> Annotated[Response, Content(list[EndpointShape])]:
     """List the endpoints of all hosts."""
     query = call.request.query
     cookie = query.get("netns_cookie")
@@ -39,15 +44,17 @@ async def _list_endpoints(call: Call) -> Annotated[Response, Content(list[Endpoi
         raise BadRequest("netns_cookie: not a decimal number")
     name, host = query.get("network"), query.get("host")
     wanted = views.EndpointFilter(
-        network=None if name is None else networks.of_endpoints(call.cluster, name),
-        hosts=None if host is None else frozenset(call.hosts(host)),
+        network=None if name is None else networks.of_endpoints(cluster, name),
+        hosts=None if host is None else frozenset(hosts_named(cluster, host)),
         netns_cookie=None if cookie is None else int(cookie),
         boot_id=query.get("boot_id"),
     )
-    return Response(body=await call.cluster.part(views.Listings).get(wanted))
+    return Response(body=await listings.get(wanted))
 
 
-async def _attach(call: Call, body: AttachRequest) -> Made[AttachedShape]:
+async def _attach(
+    ctx: EndpointContext, resolver: Resolver, call: Call, body: AttachRequest
+) -> Made[AttachedShape]:
     """Create an endpoint for a network namespace on this host.
 
     The daemon creates the interface but never enters the namespace. The caller must configure the interface
@@ -58,48 +65,50 @@ async def _attach(call: Call, body: AttachRequest) -> Made[AttachedShape]:
     # and let another process move the device, so its exit does not mean that the endpoint is abandoned.
     if wanted.request.netns.pid:
         wanted = wanted._replace(caller=call.request.peer.pid)
-    found = await reclaim_and_retry(call.cluster, lambda: attach(call.cluster, wanted))
-    return Made(views.EndpointView(call.cluster).attached(found), found.created)
+    found = await reclaim_and_retry(ctx, lambda: attach(ctx, wanted))
+    return Made(views.EndpointView(ctx.cluster, resolver).attached(found), found.created)
 
 
-async def _get_steps(call: Call, body: NamespaceState) -> list[StepShape]:
+async def _get_steps(
+    cluster: Cluster, resolver: Resolver, call: Call, body: NamespaceState
+) -> list[StepShape]:
     """Return the netlink messages that configure a local endpoint's interface. Nothing is changed.
 
     This is for `meshctl attach` of the same version. Other callers should use the `plumb` field of the
     response to POST /v1/endpoints.
     """
-    cluster, id_ = call.cluster, find(call.cluster, call.part)
+    id_ = find(cluster, call.path_value)
     if id_ not in cluster.attachments:
         raise NotFound(f"endpoint {id_.hex()} is on another host")
     endpoint = cluster.endpoints[id_]
     found = Attached(id_, endpoint, cluster.attachments[id_], networks.by_id(cluster, endpoint.network))
-    return steps_for(views.EndpointView(cluster).attached(found).plumb, body)
+    return steps_for(views.EndpointView(cluster, resolver).attached(found).plumb, body)
 
 
-async def _get_endpoint(call: Call) -> EndpointShape:
+async def _get_endpoint(cluster: Cluster, resolver: Resolver, call: Call) -> EndpointShape:
     """Get an endpoint."""
-    endpoint_id = find(call.cluster, call.part)
-    return views.EndpointView(call.cluster).show(endpoint_id, call.cluster.endpoints[endpoint_id])
+    endpoint_id = find(cluster, call.path_value)
+    return views.EndpointView(cluster, resolver).show(endpoint_id, cluster.endpoints[endpoint_id])
 
 
-async def _wait_for_endpoint(call: Call) -> ReachedShape:
+async def _wait_for_endpoint(cluster: Cluster, propagation: Propagation, call: Call) -> ReachedShape:
     """Wait until the other hosts have programmed a new endpoint, and name those that have not."""
-    endpoint = find(call.cluster, call.part)
-    names = call.cluster.host_name
+    endpoint = find(cluster, call.path_value)
+    names = cluster.host_name
     # List the unreachable hosts first, because the endpoint may be detached during the wait.
-    away = [*map(names, propagation.away(call.cluster, endpoint))]
-    return ReachedShape([*map(names, await call.cluster.part(Propagation).wait(endpoint))], away)
+    unreachable = [*map(names, away(cluster, endpoint))]
+    return ReachedShape([*map(names, await propagation.wait(endpoint))], unreachable)
 
 
-async def _detach(call: Call) -> RemovedShape:
+async def _detach(ctx: EndpointContext, call: Call) -> RemovedShape:
     """Remove an endpoint of this host.
 
     If it does not exist, the request succeeds with `removed` false."""
     try:
-        endpoint_id = find(call.cluster, call.part)
+        endpoint_id = find(ctx.cluster, call.path_value)
     except NotFound:
         return RemovedShape(removed=False)
-    return RemovedShape(await detach(call.cluster, endpoint_id))
+    return RemovedShape(await detach(ctx, endpoint_id))
 
 
 ROUTES = (

@@ -9,6 +9,7 @@ from typing import NamedTuple
 
 from meshd.model import Endpoint, EndpointId
 from meshd.plan.changes.stale_flows import FlowChanges
+from meshd.plan.served import Served
 from meshd.runtime.cluster import Cluster
 from meshd.state.addresses.singles import places
 from meshd.state.store import Change
@@ -25,7 +26,8 @@ class _Interface(NamedTuple):
 class StaleFlows:
     """The released addresses that may still have conntrack entries on this host."""
 
-    def __init__(self, cluster: Cluster) -> None:
+    def __init__(self, cluster: Cluster, served: Served) -> None:
+        self._served = served
         self._cluster = cluster
         self._released: dict[bytes, _Interface] = {}  # each address's former holder
 
@@ -64,7 +66,7 @@ class StaleFlows:
         if change.item is None and change.key.id in cluster.attachments:
             return False  # its record is about to be rewritten (voided.py)
         is_used = (
-            bool(cluster.endpoints.at(ended.network, cluster.me)) or ended.network in cluster.served.networks
+            bool(cluster.endpoints.at(ended.network, cluster.me)) or ended.network in self._served.networks
         )
         return is_used or ended.host == cluster.me
 

@@ -18,14 +18,16 @@ from meshd.state.addresses.layout import Layout
 log = structlog.get_logger()
 
 
-async def take_over(cluster: Cluster, found: RunningEndpoint, record: Item | None) -> None:
+async def take_over(
+    cluster: Cluster, adoption: Adoption, found: RunningEndpoint, record: Item | None
+) -> None:
     """Write the missing records of a running endpoint, unless an existing record contradicts it.
 
     ``record`` is the endpoint's record, if any host has one. Raises Unavailable on a disk error.
     """
     if record is not None and record.dead:
         return  # the endpoint has a tombstone; usually a detach was interrupted before it deleted the device
-    cluster.part(Adoption).lost_state = True
+    adoption.lost_state = True
     item = _anew(cluster, found) if record is None else _as_mine(cluster, record)
     if item is None:
         return
@@ -36,7 +38,7 @@ async def take_over(cluster: Cluster, found: RunningEndpoint, record: Item | Non
     # The rebuilt record lacks Docker's ids, so Docker's DeleteEndpoint cannot name it. Instead, mark the
     # endpoint so that abandoned.py releases it once Docker has moved its device back to the host.
     cluster.locks.left.add(item.id)
-    cluster.part(Adoption).written.append(item.id)
+    adoption.written.append(item.id)
     log.warning("endpoint taken over: its attachment was rebuilt from its device", endpoint=text_id(item.id))
 
 

@@ -93,7 +93,8 @@ class ReachedShape(msgspec.Struct, frozen=True):
 class EndpointView:
     """Describes endpoints. It caches host and network lookups, so create one per response."""
 
-    def __init__(self, cluster: Cluster) -> None:
+    def __init__(self, cluster: Cluster, resolver: Resolver) -> None:
+        self._resolver = resolver
         self._cluster = cluster
         self._layouts: dict[NetworkId, Layout] = {}
         self._networks: dict[NetworkId, tuple[str, str]] = {}  # each network's name, and its id as text
@@ -190,9 +191,7 @@ class EndpointView:
             if (network := self._cluster.networks.get(endpoint.network)) is not None:
                 shared = sum(other.network == endpoint.network for other in endpoints) > 1
                 gateways = interface.gateways_of(network, endpoint)
-                yield from ways(
-                    network, endpoint, gateways, self._cluster.part(Resolver).redirected, shared=shared
-                )
+                yield from ways(network, endpoint, gateways, self._resolver.redirected, shared=shared)
 
 
 def _runtime(attachment: Attachment) -> tuple[str, str]:
@@ -238,13 +237,13 @@ class Listings(SingleFlightByKey[EndpointFilter, bytes]):
     """Lets concurrent requests with the same filter share one encoded list of endpoints."""
 
 
-async def endpoints(cluster: Cluster, wanted: EndpointFilter) -> bytes:
+async def endpoints(cluster: Cluster, resolver: Resolver, wanted: EndpointFilter) -> bytes:
     """Return the endpoints as one line of JSON: a list sorted by network, name and id.
 
     There may be 100,000, so this yields to the event loop after every LISTED_AT_ONCE. Endpoints that are
     removed meanwhile are left out.
     """
-    view, there = EndpointView(cluster), cluster.endpoints
+    view, there = EndpointView(cluster, resolver), cluster.endpoints
     runs: list[list[bytes]] = []
     for ids in _slices([*wanted.select(cluster)], SORTED_AT_ONCE):
         runs.append(sorted([view.order(id_, one) for id_ in ids if (one := there.get(id_)) is not None]))

@@ -26,7 +26,10 @@ REST = 4.0
 class Documents:
     """Builds the document that a request asks for, from the cluster's current records."""
 
-    def __init__(self, cluster: Cluster, table: ServiceTable, host_names: HostNames) -> None:
+    def __init__(
+        self, cluster: Cluster, resolver: Resolver, table: ServiceTable, host_names: HostNames
+    ) -> None:
+        self._resolver = resolver
         self._cluster, self._table, self._host_names = cluster, table, host_names
         self._builders = {"traefik": self._traefik, "prometheus": self._prometheus}
         self._turns = {feed: trio.Lock() for feed in self._builders}
@@ -35,7 +38,7 @@ class Documents:
     async def answer(self, source: str, request: Request) -> Response:
         """Answer a request from the address ``source``. Raises MeshdError."""
         cluster, feed = self._cluster, request.path.removeprefix("/")
-        client = cluster.part(Resolver).directory.client(source)
+        client = self._resolver.directory.client(source)
         if client is None:
             raise Forbidden(
                 f"{source} is neither this host nor one of its endpoints",

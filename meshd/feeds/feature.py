@@ -26,12 +26,12 @@ class FeedsFeature(Feature):
         self.service_table = service_table
         self.resolver = resolver
         self.host_names = HostNames(service_table)
-        self.documents = Documents(cluster, service_table, self.host_names)
+        self.documents = Documents(cluster, resolver, service_table, self.host_names)
 
     def hooks(self) -> Iterator[Hooks]:
         """Run the listener, and report host names that several services claim."""
         cluster, table, guard = self.cluster, self.service_table, Guard(os.geteuid())
-        listener = Listener(cluster, self.documents, guard)
+        listener = Listener(cluster, self.resolver, self.documents, guard)
 
         def conflict() -> Alarm | None:
             for name, *ids in self.host_names.conflicts(cluster.networks):
@@ -47,7 +47,6 @@ class FeedsFeature(Feature):
             cluster.alarms.update(CONTESTED, conflict())
 
         yield Hooks(
-            parts=[self.documents],
             on_event={Reloaded: lambda _: listener.settings_changed()},
             tasks=[listener.run],
             jobs=[Job(check_host_names)],

@@ -34,7 +34,8 @@ RETRY_S = 5.0  # how often meshd tries again to bind the port
 class Listener:
     """Opens and closes the feeds' port, following the settings."""
 
-    def __init__(self, cluster: Cluster, documents: Documents, guard: Guard) -> None:
+    def __init__(self, cluster: Cluster, resolver: Resolver, documents: Documents, guard: Guard) -> None:
+        self._resolver = resolver
         self._cluster, self._documents, self._guard = cluster, documents, guard
         self._current = trio.CancelScope()  # cancelled when the port is to be opened or closed
         self._open = False
@@ -51,7 +52,7 @@ class Listener:
     async def run(self) -> None:
         """Serve until cancelled."""
         # Until the name server has loaded the endpoints, it may know only some of a client's networks.
-        await self._cluster.part(Resolver).started.wait()
+        await self._resolver.started.wait()
         while True:
             self._current, self._open = trio.CancelScope(), self._wanted()
             self._guard.set_open(wanted=self._open)

@@ -13,6 +13,7 @@ import msgspec
 from meshd.errors import BadRequest, Conflict, NotFound
 from meshd.hosts import ringkeys
 from meshd.hosts.leave import Handed, give_up, transferred
+from meshd.hosts.ringkeys import RingFile
 from meshd.model import ID_BYTES, Admission, HostId, Kind, Roll, text_id
 from meshd.node import expulsion as records
 from meshd.runtime.cluster import Cluster
@@ -117,7 +118,7 @@ def staying(cluster: Cluster, expelled: HostId, without: Collection[HostId] = ()
     return sorted(found, key=lambda each: (each.joined or 0, each.name, each.id))
 
 
-async def expel(cluster: Cluster, request: ExpelRequest) -> tuple[Member, list[Handed]]:
+async def expel(cluster: Cluster, ring_file: RingFile, request: ExpelRequest) -> tuple[Member, list[Handed]]:
     """Expel a host and rotate the ring key. Return the host and the new owners of its address blocks.
 
     Expelling a host again has an effect only if the new roll (the list of hosts that stay) excludes more
@@ -141,7 +142,7 @@ async def expel(cluster: Cluster, request: ExpelRequest) -> tuple[Member, list[H
     # A host may create a ring key only if it has the records of all expulsions. If this host lacks some, a
     # periodic job rotates the key later.
     if node.ring.can_make(node.authority):
-        await ringkeys.change(cluster)
+        await ringkeys.change(cluster, ring_file)
     return member, handed
 
 

@@ -4,6 +4,7 @@ from collections.abc import Iterator
 from functools import partial
 
 from meshd import node
+from meshd.endpoints.context import EndpointContext
 from meshd.feature import Feature
 from meshd.hosts import (
     admission_checks,
@@ -25,12 +26,12 @@ from meshd.hosts.narrowpaths import NarrowPaths
 from meshd.hosts.own_record import OwnRecord
 from meshd.hosts.ownaddress import OwnAddress
 from meshd.hosts.peers import ALONE, NAMESAKES, NoPeersWatch, check_tcp, namesakes
+from meshd.hosts.reload import Reloaded, reload
 from meshd.hosts.ringkeys import RingFile
 from meshd.hosts.routes import ROUTES
 from meshd.hosts.seeds import Seeds
 from meshd.model import Forgotten, Kind
 from meshd.monitor.prober import Prober
-from meshd.networks.grant_requests import GrantRequests
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.hooks import Hooks, Job, Update
 from meshd.runtime.reports import DevicesChanged
@@ -43,18 +44,22 @@ class HostsFeature(Feature):
 
     routes = ROUTES
 
-    def __init__(self, cluster: Cluster, seeds: Seeds, grant_requests: GrantRequests, prober: Prober) -> None:
+    def __init__(self, cluster: Cluster, seeds: Seeds, endpoint_ctx: EndpointContext, prober: Prober) -> None:
         self.cluster = cluster
         self.seeds = seeds
-        self.grant_requests = grant_requests
+        self.endpoint_ctx = endpoint_ctx
         self.prober = prober
         self.mtu_watch = MtuWatch()
         self.offload = Offload()
         self.own_record = OwnRecord(cluster)
-        self.own_address = OwnAddress(cluster, cluster.bound)
+        self.own_address = OwnAddress(cluster, self.seeds, self.offload, self.own_record, cluster.bound)
         self.ring_file = RingFile(cluster.settings.host.state_dir, cluster.node.sealer.keyring)
         self.expiry = Expiry(cluster)
         self.narrow_paths = NarrowPaths(cluster)
+
+    async def reload(self) -> Reloaded:
+        """Reload the configuration file. Raises MeshdError, in which case nothing has changed."""
+        return await reload(self.cluster, self.seeds, self.own_address, self.expiry)
 
     def hooks(self) -> Iterator[Hooks]:
         """Check this host's identity, keys and address, and follow the other hosts' departures."""
@@ -68,7 +73,7 @@ class HostsFeature(Feature):
 
         def forgotten(change: Change) -> None:
             if isinstance(change.body, Forgotten) and change.key.id == cluster.me and change.before is None:
-                cluster.background(leave.end_forgotten, cluster, change.body)
+                cluster.background(leave.end_forgotten, cluster, self.endpoint_ctx.adoption, change.body)
             elif change.body is not None and cluster.node.in_sync(cluster.now()):
                 cluster.background(leave.take_over, cluster)
 
@@ -76,7 +81,7 @@ class HostsFeature(Feature):
             if update.sender is not None and update.key.id == cluster.me:
                 cluster.background(own_record.uphold)
             if not cluster.operator:
-                cluster.background(operators.learn_operator, cluster)
+                cluster.background(operators.learn_operator, cluster, self.own_record)
 
         def recheck_admission(_: object) -> None:
             if cluster.alarms.is_active(admission_checks.REFUSED):
@@ -87,7 +92,7 @@ class HostsFeature(Feature):
             recheck_admission(event)
 
         def ring_changed(event: node.RingChanged) -> None:
-            cluster.background(cluster.part(RingFile).keep, cluster)
+            cluster.background(self.ring_file.keep, cluster)
             recheck_admission(event)
             # If a rotation leaves only one ring key, a host was expelled. That host may still have a TCP
             # stream open, so close all streams.
@@ -101,12 +106,12 @@ class HostsFeature(Feature):
             address_checks.look(cluster, cluster.node.heard_from, settled=settled)
 
         yield Hooks(
-            parts=[own_record, expiry, self.mtu_watch, self.offload, own_address, self.ring_file, self.seeds],
+            parts=[self.mtu_watch],
             on_record={Kind.FORGOTTEN: forgotten, Kind.HOST: host_changed},
             on_event={
                 node.PathChanged: lambda _: self.mtu_watch.look(cluster),
                 node.RingChanged: ring_changed,
-                node.JoinAsked: partial(cluster.background, invitations.admit, cluster),
+                node.JoinAsked: cluster.in_background(partial(invitations.admit, cluster)),
                 node.Refused: lambda _: admission_checks.look(cluster),
                 swim.Cloned: partial(duplicate_id.found, cluster),
                 swim.MemberAlive: member_changed,
@@ -129,25 +134,27 @@ class HostsFeature(Feature):
                 Job(lambda: cluster.alarms.update(reinstalled.REPLACED, reinstalled.unsettled(cluster))),
                 Job(own_record.uphold),
                 Job(partial(self.ring_file.keep, cluster)),
-                Job(partial(ringkeys.change_if_due, cluster)),
-                Job(partial(operators.drop_former, cluster)),
+                Job(partial(ringkeys.change_if_due, cluster, self.ring_file)),
+                Job(partial(operators.drop_former, cluster, self.own_record)),
                 Job(partial(reinstalled.succeed, cluster), needs_sync=True),
                 Job(partial(leave.take_over, cluster), needs_sync=True),
                 Job(partial(leave.hand_back, cluster), needs_sync=True),
                 Job(partial(admission_checks.check_stranded_networks, cluster), needs_sync=True),
-                Job(partial(leave.name_successors, cluster), needs_sync=True),
+                Job(
+                    partial(leave.name_successors, cluster, self.endpoint_ctx.address_ctx.grant_requests),
+                    needs_sync=True,
+                ),
                 Job(expiry.check),
                 Job(partial(self.mtu_watch.look, cluster)),
             ],
             queries=[
                 invitations.LIST.answered_by(partial(invitations.issued_here, cluster)),
                 invitations.REVOKE.answered_by(partial(invitations.revoke_here, cluster)),
-                paths.QUERY.answered_by(partial(paths.measured, cluster)),
+                paths.QUERY.answered_by(partial(paths.measured, cluster, self.prober)),
                 NARROWEST.answered_by(partial(narrowest, cluster)),
             ],
         )
         yield Hooks(
-            parts=[self.narrow_paths],
             on_record={Kind.ENDPOINT: self.narrow_paths.endpoint_changed},
             on_event={
                 node.PathChanged: self.narrow_paths.path_changed,

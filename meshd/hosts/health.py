@@ -24,9 +24,9 @@ UNSENT = AlarmKind("send-errors")
 STATUS_S = 5.0  # interval for updating the status line that `systemctl status` shows
 
 
-def problems(cluster: Cluster) -> list[Alarm]:
+def problems(cluster: Cluster, mtu_watch: MtuWatch) -> list[Alarm]:
     """Return the active alarms, plus problems that are not stored as alarms but computed on each call."""
-    found = [*cluster.alarms.active(), *map(MISMATCH, cluster.part(MtuWatch).lines())]
+    found = [*cluster.alarms.active(), *map(MISMATCH, mtu_watch.lines())]
     found += encryption.health(cluster)
     if cluster.forwarding is not None:
         here = [cluster.networks[id_] for id_ in cluster.networks_in_use() if id_ in cluster.networks]
@@ -46,12 +46,12 @@ def _unsent(cluster: Cluster, trouble: str) -> Alarm:
     return UNSENT(trouble, "check this host's routes and firewall")
 
 
-def health(cluster: Cluster) -> list[str]:
+def health(cluster: Cluster, mtu_watch: MtuWatch) -> list[str]:
     """Return the problems that need an operator's attention, one line each."""
-    return [alarm.text for alarm in problems(cluster)]
+    return [alarm.text for alarm in problems(cluster, mtu_watch)]
 
 
-def status_line(cluster: Cluster) -> str:
+def status_line(cluster: Cluster, mtu_watch: MtuWatch) -> str:
     """Return the one line that `systemctl status` shows."""
     states = [member.state for member in cluster.members.values()]
     counts = {state: states.count(state) for state in State if state != State.LEFT}
@@ -62,16 +62,16 @@ def status_line(cluster: Cluster) -> str:
         f"{len(cluster.attachments)} endpoints here",
         f"kernel {drift or 'in sync'}",
     ]
-    if trouble := len(health(cluster)):
+    if trouble := len(health(cluster, mtu_watch)):
         parts.append(f"{trouble} needing attention (meshctl status)")
     return "STATUS=" + "; ".join(parts)
 
 
-async def update_status_line(cluster: Cluster) -> None:
+async def update_status_line(cluster: Cluster, mtu_watch: MtuWatch) -> None:
     """Send the status line to systemd whenever it changes, until cancelled."""
     sent = ""
     while True:
-        line = status_line(cluster)
+        line = status_line(cluster, mtu_watch)
         if line != sent and notify(line):
             sent = line
         await trio.sleep_until(wakeups.after(STATUS_S))

@@ -18,6 +18,8 @@ from meshd.addresses.split import creator, write_root
 from meshd.alarms import Alarm, AlarmKind
 from meshd.config import BLOCK_ASK_TIMEOUT_S, LEAVE_ASK_S
 from meshd.endpoints.adopt import adopt_no_more
+from meshd.endpoints.adoption import Adoption
+from meshd.endpoints.context import EndpointContext
 from meshd.endpoints.detach import detach_all
 from meshd.errors import BadRequest, Conflict, NotFound, Unavailable
 from meshd.model import Forgotten, Grant, HostId, Item, Kind, Rank, Version, text_first, text_id
@@ -77,7 +79,7 @@ GRANTS_ASKED = 256
 """The most grants that a peer is asked to confirm within one BLOCK_ASK_TIMEOUT_S. They take 16 requests."""
 
 
-async def leave(cluster: Cluster) -> Farewell:
+async def leave(cluster: Cluster, endpoint_ctx: EndpointContext) -> Farewell:
     """Release this host's endpoints, transfer its addresses, leave the cluster and stop the daemon.
 
     Raises Unavailable if the disk fails or an attach does not finish.
@@ -86,9 +88,9 @@ async def leave(cluster: Cluster) -> Farewell:
         cluster.alarms.suspend_allocation("this host is leaving the cluster")
         try:
             await _at_rest(cluster)
-            adopt_no_more(cluster)
-            await detach_all(cluster, [*cluster.attachments])
-            handed = await transfer(cluster)
+            adopt_no_more(cluster, endpoint_ctx.adoption)
+            await detach_all(endpoint_ctx, [*cluster.attachments])
+            handed = await transfer(cluster, endpoint_ctx.address_ctx.grant_requests)
         except BaseException:
             cluster.alarms.resume_allocation()
             raise
@@ -124,14 +126,14 @@ def _good_bye(cluster: Cluster) -> None:
     cluster.left.set()
 
 
-async def end_forgotten(cluster: Cluster, forgotten: Forgotten) -> None:
+async def end_forgotten(cluster: Cluster, adoption: Adoption, forgotten: Forgotten) -> None:
     """Stop this daemon after learning that an operator has forgotten this host.
 
     The daemon first waits until it is in sync with its peers, because only then may the reconciler delete
     meshd's kernel objects.
     """
     cluster.alarms.report(FORGOTTEN(told(forgotten)))
-    adopt_no_more(cluster)
+    adopt_no_more(cluster, adoption)
     with trio.move_on_after(FORGOTTEN_LINGER_S):
         while not cluster.node.in_sync(cluster.now()):  # noqa: ASYNC110 - changes with each probe
             await trio.sleep(LEAVE_ASK_S)
@@ -140,7 +142,7 @@ async def end_forgotten(cluster: Cluster, forgotten: Forgotten) -> None:
     _good_bye(cluster)
 
 
-async def transfer(cluster: Cluster) -> Farewell:
+async def transfer(cluster: Cluster, grant_requests: GrantRequests) -> Farewell:
     """Transfer all of this host's address blocks to its successors.
 
     Waits up to LEAVE_CONFIRM_S for the new owners and their own successors to confirm that they have stored
@@ -163,7 +165,7 @@ async def transfer(cluster: Cluster) -> Farewell:
     for item in [*before, *grants]:
         for host in {*line(cluster.grants, item.id), _grant(item).owner} & {*alive}:
             asked.setdefault(host, []).append(item)
-    silent = await cluster.part(GrantRequests).held_by(asked, LEAVE_CONFIRM_S)
+    silent = await grant_requests.held_by(asked, LEAVE_CONFIRM_S)
     return Farewell(_show(cluster, map(_grant, grants)), sorted(map(cluster.host_name, silent)))
 
 
@@ -308,7 +310,7 @@ async def hand_back(cluster: Cluster) -> None:
         await cluster.commit(grants, marks)
 
 
-async def name_successors(cluster: Cluster) -> None:
+async def name_successors(cluster: Cluster, grant_requests: GrantRequests) -> None:
     """Appoint successors (hosts that inherit a forgotten host's addresses) where a network has too few.
 
     Only the host that owns a network's first address appoints that network's successors.
@@ -326,7 +328,7 @@ async def name_successors(cluster: Cluster) -> None:
             known = book.sound_ones(network)
             if any(cluster.store.get(Kind.GRANT, key) is None for key in known):
                 break  # a grant that is still being written must not leave this host; try at the next call
-            if silent := await _lacking(cluster, _grant(item).successors, known):
+            if silent := await _lacking(cluster, grant_requests, _grant(item).successors, known):
                 hosts -= silent
                 continue
             # If the grants changed during the wait, try again at the next call.
@@ -337,12 +339,14 @@ async def name_successors(cluster: Cluster) -> None:
             break
 
 
-async def _lacking(cluster: Cluster, hosts: Iterable[HostId], grants: Sequence[bytes]) -> set[HostId]:
+async def _lacking(
+    cluster: Cluster, grant_requests: GrantRequests, hosts: Iterable[HostId], grants: Sequence[bytes]
+) -> set[HostId]:
     """Ask ``hosts`` to confirm that they have stored ``grants``. Return those that do not confirm in time."""
     for some in range(0, len(grants), GRANTS_ASKED):
         found = map(cluster.grants.grant, grants[some : some + GRANTS_ASKED])
         asked = [grant_item(grant) for grant in found if grant is not None]
-        silent = await cluster.part(GrantRequests).held_by(dict.fromkeys(hosts, asked), BLOCK_ASK_TIMEOUT_S)
+        silent = await grant_requests.held_by(dict.fromkeys(hosts, asked), BLOCK_ASK_TIMEOUT_S)
         if silent:
             return {*silent}
     return set()

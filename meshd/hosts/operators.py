@@ -67,7 +67,7 @@ def operator(cluster: Cluster) -> Operator:
     return Operator(key, expelled, rolls, [each.hex() for each in cluster.former_operators])
 
 
-async def obey(cluster: Cluster, request: OperatorRequest) -> Operator:
+async def obey(cluster: Cluster, own_record: OwnRecord, request: OperatorRequest) -> Operator:
     """Trust an operator's key from now on.
 
     Raises Conflict if another key is trusted and ``replace`` is not set, BadRequest for an invalid signature,
@@ -80,18 +80,16 @@ async def obey(cluster: Cluster, request: OperatorRequest) -> Operator:
             "if its code is lost: meshctl key operator --replace",
         )
     again = [*_signed_again(cluster, key, request.signatures)]
-    await trust(cluster, key, *map(bytes.fromhex, request.former))
+    await trust(cluster, own_record, key, *map(bytes.fromhex, request.former))
     await cluster.commit(again)
     look(cluster)
     return operator(cluster)
 
 
-async def trust(cluster: Cluster, key: bytes, *also_former: bytes) -> None:
+async def trust(cluster: Cluster, own_record: OwnRecord, key: bytes, *also_former: bytes) -> None:
     """Trust ``key``, and keep the old key for verifying past expulsions. Raises Unavailable (disk)."""
     former = [*cluster.former_operators, *also_former, cluster.operator]
-    await cluster.part(OwnRecord).trust(
-        key, expulsion.former_operators(cluster.node, cluster.cluster_id, former, key)
-    )
+    await own_record.trust(key, expulsion.former_operators(cluster.node, cluster.cluster_id, former, key))
 
 
 def _signed_again(cluster: Cluster, key: bytes, signatures: dict[str, str]) -> Iterator[Item]:
@@ -107,23 +105,23 @@ def _signed_again(cluster: Cluster, key: bytes, signatures: dict[str, str]) -> I
         yield expulsion.signed_again(item, bytes.fromhex(signature), cluster.wall_ms())
 
 
-async def learn_operator(cluster: Cluster) -> None:
+async def learn_operator(cluster: Cluster, own_record: OwnRecord) -> None:
     """Adopt the operator key that the other hosts trust, if this host has none yet.
 
     Call when a host's record arrives. Raises Unavailable (disk).
     """
     heard = {facts.operator for facts in cluster.hosts.values() if facts.operator}
     if not cluster.operator and len(heard) == 1:
-        await trust(cluster, heard.pop())
+        await trust(cluster, own_record, heard.pop())
     look(cluster)
 
 
-async def drop_former(cluster: Cluster) -> None:
+async def drop_former(cluster: Cluster, own_record: OwnRecord) -> None:
     """Drop former operator keys that are no longer needed. Call periodically. Raises Unavailable (disk)."""
-    former, since = cluster.former_operators, cluster.part(OwnRecord).operator_since
+    former, since = cluster.former_operators, own_record.operator_since
     needed = expulsion.still_needed(cluster.node, cluster.cluster_id, former, cluster.operator, since)
     if needed != former:
-        await cluster.part(OwnRecord).trust(cluster.operator, needed)
+        await own_record.trust(cluster.operator, needed)
 
 
 def look(cluster: Cluster) -> None:

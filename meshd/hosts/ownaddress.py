@@ -128,7 +128,12 @@ def host_facts(cluster: Cluster, underlay: Underlay) -> HostFacts:
 class OwnAddress:
     """Watches this host's underlay address. ``bound`` is the address of the gossip sockets."""
 
-    def __init__(self, cluster: Cluster, bound: Address) -> None:
+    def __init__(
+        self, cluster: Cluster, seeds: Seeds, offload: Offload, own_record: OwnRecord, bound: Address
+    ) -> None:
+        self._offload = offload
+        self._own_record = own_record
+        self._seeds = seeds
         self._cluster = cluster
         self._bound = bound
         self._told = published(cluster.settings, bound)
@@ -170,9 +175,9 @@ class OwnAddress:
             # Build this host's record in the kernel thread, because it may have to summarise thousands of
             # routes.
             facts = await in_kernel_thread(host_facts, cluster, underlay)
-            await cluster.part(OwnRecord).publish(facts)
+            await self._own_record.publish(facts)
             cluster.gossip.underlay(underlay.mtu)
-            cluster.part(Offload).devices = await in_kernel_thread(cluster.kernel.offload, underlay.cards)
+            self._offload.devices = await in_kernel_thread(cluster.kernel.offload, underlay.cards)
             cluster.forwarding = await in_kernel_thread(cluster.kernel.forwarding)
         except KernelError as error:
             cluster.alarms.report(ALARM(f"cannot tell whether peers can reach this host: {error.what}"))
@@ -227,7 +232,7 @@ class OwnAddress:
         peers could not reach it.
         """
         cluster = self._cluster
-        want = wanted(cluster.store, cluster.me, cluster.settings.gossip.bind, cluster.part(Seeds).addresses)
+        want = wanted(cluster.store, cluster.me, cluster.settings.gossip.bind, self._seeds.addresses)
         lost_for = 0.0 if self._lost_at is None else trio.current_time() - self._lost_at
         return msgspec.structs.replace(
             want,

@@ -55,9 +55,9 @@ class Paths(msgspec.Struct, frozen=True):
 QUERY = Query("paths", NoneType, dict[str, Measured])
 
 
-async def measured(cluster: Cluster, _: None) -> dict[str, Measured]:
+async def measured(cluster: Cluster, prober: Prober, _: None) -> dict[str, Measured]:
     """Return this host's measurements of the path to each live peer, in answer to a query."""
-    found, outages = {}, cluster.part(Prober).outages()
+    found, outages = {}, prober.outages()
     for host in cluster.alive():
         if host != cluster.me:
             member, path = cluster.members[host], cluster.node.paths.get(host)

@@ -93,13 +93,13 @@ async def in_thread(read: Callable[[Path], T], source: Path) -> T:
     return await trio.to_thread.run_sync(read, source, abandon_on_cancel=True, limiter=_one_reader)
 
 
-async def reload(cluster: Cluster) -> Reloaded:
+async def reload(cluster: Cluster, seeds: Seeds, own_address: OwnAddress, expiry: Expiry) -> Reloaded:
     """Read the configuration and keyring, and apply the settings that need no restart (LIVE).
 
     Raises ConfigError, with nothing changed.
     """
     source = cluster.source
-    wanted, seeds, named = await in_thread(_read, source)
+    wanted, resolved, named = await in_thread(_read, source)
     token = await in_thread(admission_checks.read_token, Path(wanted.gossip.keyring))
     notes = [] if named is None else _keyring_notes(cluster, wanted.gossip.keyring, named)
     found = [*differences(cluster.settings, wanted)]
@@ -107,16 +107,16 @@ async def reload(cluster: Cluster) -> Reloaded:
     restart = [each for each in found if each.key not in LIVE]
     settings = using(cluster.settings, changed)
     logging.configure(settings.log)
-    cluster.part(Seeds).use(seeds)
-    cluster.node.use_seeds(cluster.part(Seeds).addresses)
+    seeds.use(resolved)
+    cluster.node.use_seeds(seeds.addresses)
     if token is not None:
         cluster.node.ring_talk.offer(*token, cluster.now())
         admission_checks.look(cluster)
     cluster.node.measure_paths(cluster.now())  # the operator may have changed the underlay's MTU too
     cluster.gossip.pump()
     cluster.use(settings)
-    cluster.part(Expiry).check()
-    cluster.part(OwnAddress).changed()
+    expiry.check()
+    own_address.changed()
     text = ", ".join(f"{c.key} ({_text(c.before)} now, {_text(c.after)} after the restart)" for c in restart)
     summary = f"{source} has settings that need a restart of meshd: {text}"
     cluster.alarms.update(RESTART, RESTART(summary, remedy="systemctl restart meshd") if restart else None)

@@ -77,24 +77,24 @@ def listed(cluster: Cluster) -> list[ListedKey]:
     return [ListedKey(f"{key.id:04x}", states.get(key.id, "retired"), used[key.id]) for key in ring.keys]
 
 
-async def rotate(cluster: Cluster, request: RotateRequest) -> list[ListedKey]:
+async def rotate(cluster: Cluster, ring_file: RingFile, request: RotateRequest) -> list[ListedKey]:
     """Give the cluster a new ring key. Raises Conflict if a host could not receive it, or Unavailable."""
     check_up_to_date(cluster)
     if not request.leave_out:
         check_all_follow(cluster)
-    await change(cluster)
+    await change(cluster, ring_file)
     return listed(cluster)
 
 
-async def change(cluster: Cluster) -> None:
+async def change(cluster: Cluster, ring_file: RingFile) -> None:
     """Create a new ring key, store it, and then announce it. Raises Unavailable (disk)."""
     record = cluster.node.rotate(cluster.now(), cluster.wall_ms())
     cluster.gossip.pump()
-    await cluster.part(RingFile).keep(cluster)
+    await ring_file.keep(cluster)
     await cluster.commit([record])
 
 
-async def change_if_due(cluster: Cluster) -> None:
+async def change_if_due(cluster: Cluster, ring_file: RingFile) -> None:
     """Rotate the ring key if an expelled host may have received it.
 
     That is possible if the host that created the key did not yet know of every expulsion.
@@ -103,7 +103,7 @@ async def change_if_due(cluster: Cluster) -> None:
     """
     if cluster.node.ring_key_due(cluster.now()):
         log.info("a new ring key is due: the current key was created before all expelled hosts were known")
-        await change(cluster)
+        await change(cluster, ring_file)
 
 
 def check_up_to_date(cluster: Cluster) -> None:

@@ -3,10 +3,15 @@
 from typing import Annotated
 
 from meshd.endpoints import hostaccess
+from meshd.endpoints.context import EndpointContext
 from meshd.errors import ConfigError
 from meshd.hosts import effective_config, expel, invitations, leave, operators, ringkeys, views
+from meshd.hosts.expiry import Expiry
 from meshd.hosts.own_record import OwnRecord
+from meshd.hosts.ownaddress import OwnAddress
 from meshd.hosts.reload import Reloaded, reload
+from meshd.hosts.ringkeys import RingFile
+from meshd.hosts.seeds import Seeds
 from meshd.hosts.views import DrainShape, ExpelledShape, ForgottenShape, MemberShape, TokenShape
 from meshd.http.exchange import Response
 from meshd.http.route import NOTHING, SWITCH, Call, Content, EmptyShape, Query, Route, json_response
@@ -18,110 +23,127 @@ GONE_TOO = Query("all", "0 omits hosts that left or were forgotten. The default 
 WITHOUT = Query("without", "Further hosts that do not get the new key: names or ids, separated by spaces.")
 
 
-async def _list_settings(call: Call) -> list[effective_config.Setting]:
+async def _list_settings(cluster: Cluster, call: Call) -> list[effective_config.Setting]:
     """List the settings in effect, and those that wait for a reload or restart."""
-    return await effective_config.settings(call.cluster)
+    return await effective_config.settings(cluster)
 
 
-async def _reload(call: Call, body: EmptyShape = NOTHING) -> Reloaded:
+async def _reload(
+    cluster: Cluster,
+    seeds: Seeds,
+    own_address: OwnAddress,
+    expiry: Expiry,
+    call: Call,
+    body: EmptyShape = NOTHING,
+) -> Reloaded:
     """Reload the configuration file."""
     try:
-        return await reload(call.cluster)
+        return await reload(cluster, seeds, own_address, expiry)
     except ConfigError as error:
         raise ConfigError(f"{error.what}; nothing was changed", error.hint) from None
 
 
-async def _drain(call: Call, body: EmptyShape = NOTHING) -> DrainShape:
+async def _drain(
+    cluster: Cluster, own_record: OwnRecord, call: Call, body: EmptyShape = NOTHING
+) -> DrainShape:
     """Stop accepting new endpoints on this host."""
-    return await _set_draining(call.cluster, draining=True)
+    return await _set_draining(cluster, own_record, draining=True)
 
 
-async def _undrain(call: Call, body: EmptyShape = NOTHING) -> DrainShape:
+async def _undrain(
+    cluster: Cluster, own_record: OwnRecord, call: Call, body: EmptyShape = NOTHING
+) -> DrainShape:
     """Accept new endpoints on this host again."""
-    return await _set_draining(call.cluster, draining=False)
+    return await _set_draining(cluster, own_record, draining=False)
 
 
-async def _set_draining(cluster: Cluster, *, draining: bool) -> DrainShape:
-    await cluster.part(OwnRecord).drain(draining)
+async def _set_draining(cluster: Cluster, own_record: OwnRecord, *, draining: bool) -> DrainShape:
+    await own_record.drain(draining)
     return DrainShape(draining, hostaccess.left_to_drain(cluster))
 
 
-async def _leave(call: Call, body: EmptyShape = NOTHING) -> leave.Farewell:
+async def _leave(
+    cluster: Cluster, endpoint_ctx: EndpointContext, call: Call, body: EmptyShape = NOTHING
+) -> leave.Farewell:
     """Take this host out of the cluster.
 
     Its endpoints are detached, its address blocks go to other hosts, and the daemon stops."""
-    return await leave.leave(call.cluster)
+    return await leave.leave(cluster, endpoint_ctx)
 
 
-async def _list_members(call: Call) -> list[MemberShape]:
+async def _list_members(cluster: Cluster, call: Call) -> list[MemberShape]:
     """List the cluster's hosts as this host sees them."""
-    return views.members(call.cluster, gone=call.switch("all", default=True))
+    return views.members(cluster, gone=call.switch("all", default=True))
 
 
-async def _forget_host(call: Call, body: leave.ForgetRequest) -> ForgottenShape:
+async def _forget_host(cluster: Cluster, call: Call, body: leave.ForgetRequest) -> ForgottenShape:
     """Remove a host that is permanently off, and hand its address blocks to other hosts."""
-    member, blocks = await leave.forget(call.cluster, body)
-    return ForgottenShape(text_id(member.id), member.facts.name, blocks, leave.awaited(call.cluster))
+    member, blocks = await leave.forget(cluster, body)
+    return ForgottenShape(text_id(member.id), member.facts.name, blocks, leave.awaited(cluster))
 
 
-async def _draft_expulsion(call: Call) -> expel.Draft:
+async def _draft_expulsion(cluster: Cluster, call: Call) -> expel.Draft:
     """Get the text that the operator must sign to expel a host."""
-    return expel.draft(call.cluster, call.part, call.request.query.get("without", "").split())
+    return expel.draft(cluster, call.path_value, call.request.query.get("without", "").split())
 
 
-async def _expel_host(call: Call, body: expel.ExpelRequest) -> ExpelledShape:
+async def _expel_host(
+    cluster: Cluster, ring_file: RingFile, call: Call, body: expel.ExpelRequest
+) -> ExpelledShape:
     """Expel a host that is no longer trusted, and give the others a new key."""
-    before = call.cluster.members.keys() - call.cluster.gone()
-    member, blocks = await expel.expel(call.cluster, body)
-    staying = expel.staying(call.cluster, member.id)
-    left_out = sorted(map(call.cluster.host_name, (before & call.cluster.gone()) - {member.id}))
+    before = cluster.members.keys() - cluster.gone()
+    member, blocks = await expel.expel(cluster, ring_file, body)
+    staying = expel.staying(cluster, member.id)
+    left_out = sorted(map(cluster.host_name, (before & cluster.gone()) - {member.id}))
     earlier = [each.name for each in staying if not each.upgraded]
-    waiting = leave.awaited(call.cluster)
+    waiting = leave.awaited(cluster)
     return ExpelledShape(text_id(member.id), member.facts.name, blocks, waiting, staying, earlier, left_out)
 
 
-async def _get_operator(call: Call) -> operators.Operator:
+async def _get_operator(cluster: Cluster, call: Call) -> operators.Operator:
     """Get the operator's public key that this host trusts, and the signed expulsions."""
-    return operators.operator(call.cluster)
+    return operators.operator(cluster)
 
 
-async def _trust_operator(call: Call, body: operators.OperatorRequest) -> operators.Operator:
+async def _trust_operator(
+    cluster: Cluster, own_record: OwnRecord, call: Call, body: operators.OperatorRequest
+) -> operators.Operator:
     """Set the operator's public key that this host trusts."""
-    return await operators.obey(call.cluster, body)
+    return await operators.obey(cluster, own_record, body)
 
 
-async def _list_keys(call: Call) -> list[ringkeys.ListedKey]:
+async def _list_keys(cluster: Cluster, call: Call) -> list[ringkeys.ListedKey]:
     """List the ids and states of the ring keys that this host holds."""
-    return ringkeys.listed(call.cluster)
+    return ringkeys.listed(cluster)
 
 
 async def _rotate_key(
-    call: Call, body: ringkeys.RotateRequest = ROTATE_EVERYWHERE
+    cluster: Cluster, ring_file: RingFile, call: Call, body: ringkeys.RotateRequest = ROTATE_EVERYWHERE
 ) -> list[ringkeys.ListedKey]:
     """Give the cluster a new ring key, which invalidates existing tokens."""
-    return await ringkeys.rotate(call.cluster, body)
+    return await ringkeys.rotate(cluster, ring_file, body)
 
 
-async def _get_token(call: Call) -> TokenShape:
+async def _get_token(cluster: Cluster, call: Call) -> TokenShape:
     """Get the contents of the shared join token, which is a secret."""
-    return views.token(call.cluster)
+    return views.token(cluster)
 
 
 async def _create_token(
-    call: Call, body: invitations.InviteRequest
+    cluster: Cluster, call: Call, body: invitations.InviteRequest
 ) -> Annotated[Response, Content(TokenShape, statuses=(201,))]:
     """Create a join token that works once or for a limited time."""
-    return json_response(views.invitation(call.cluster, await invitations.invite(call.cluster, body)), 201)
+    return json_response(views.invitation(cluster, await invitations.invite(cluster, body)), 201)
 
 
-async def _list_tokens(call: Call) -> invitations.Tokens:
+async def _list_tokens(cluster: Cluster, call: Call) -> invitations.Tokens:
     """List the join tokens, without their secrets."""
-    return await invitations.listed(call.cluster)
+    return await invitations.listed(cluster)
 
 
-async def _revoke_token(call: Call) -> invitations.ListedToken:
+async def _revoke_token(cluster: Cluster, call: Call) -> invitations.ListedToken:
     """Revoke a join token."""
-    return await invitations.revoke(call.cluster, call.part)
+    return await invitations.revoke(cluster, call.path_value)
 
 
 ROUTES = (

@@ -24,6 +24,7 @@ from meshd.http.body import decode
 from meshd.http.exchange import JSON, Request, Response
 from meshd.model import HostId
 from meshd.runtime.cluster import Cluster
+from meshd.runtime.tables import Tables
 from meshd.state.lookup import hosts_meant
 
 T = TypeVar("T")
@@ -49,18 +50,19 @@ class Call(NamedTuple):
 
     cluster: Cluster
     request: Request
-    part: str  # the percent-decoded value of the path's variable, such as {network}; "" if there is none
+    path_value: str  # the percent-decoded value of the path's variable, such as {network}, or ""
 
     def switch(self, name: str, *, default: bool = False) -> bool:
         """Read a query parameter that is 0 or 1."""
         return self.request.query.get(name, str(int(default))) == "1"
 
-    def hosts(self, name_or_id: str) -> set[HostId]:
-        """Resolve a host's name or id. Raises NotFound, so that a typo does not look like an empty result."""
-        known = {*self.cluster.members, *self.cluster.endpoints.hosts()}
-        if meant := hosts_meant(name_or_id, {host: self.cluster.bare_name(host) for host in known}):
-            return meant
-        raise NotFound(f"no host {name_or_id[:QUOTED_MAX_CHARS]!r}", "meshctl members lists them")
+
+def hosts_named(tables: Tables, name_or_id: str) -> set[HostId]:
+    """Resolve a host's name or id. Raises NotFound, so that a typo does not look like an empty result."""
+    known = {*tables.members, *tables.endpoints.hosts()}
+    if meant := hosts_meant(name_or_id, {host: tables.bare_name(host) for host in known}):
+        return meant
+    raise NotFound(f"no host {name_or_id[:QUOTED_MAX_CHARS]!r}", "meshctl members lists them")
 
 
 class Made(NamedTuple, Generic[T]):

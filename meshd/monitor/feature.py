@@ -1,7 +1,6 @@
 """The data plane monitor: its task, nftables rules, messages and metrics."""
 
 from collections.abc import Iterator, Sequence
-from functools import partial
 from typing import ClassVar
 
 from meshd.feature import Feature, Metric
@@ -9,6 +8,7 @@ from meshd.messages import PathAnswer, PathAsk
 from meshd.model import Kind
 from meshd.monitor.local import LocalChecks
 from meshd.monitor.prober import QUERY, Prober, transport
+from meshd.plan.served import Served
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.hooks import Hooks, Job
 from meshd.runtime.tables import Tables
@@ -18,9 +18,9 @@ from meshd.swim.events import LinkCut
 class MonitorFeature(Feature):
     """Probes the VXLAN and WireGuard paths to other hosts."""
 
-    def __init__(self, cluster: Cluster) -> None:
+    def __init__(self, cluster: Cluster, served: Served) -> None:
         self.cluster = cluster
-        self.prober = Prober(cluster)
+        self.prober = Prober(cluster, served)
         self.local_checks = LocalChecks(cluster)
 
     metrics: ClassVar[Sequence[Metric["MonitorFeature"]]] = (
@@ -48,7 +48,7 @@ class MonitorFeature(Feature):
             jobs=[Job(self.local_checks.run)],
             on_record=dict.fromkeys(path_records, prober.changed),
             on_event={LinkCut: prober.link_changed},
-            on_message={PathAsk: partial(cluster.background, prober.answer), PathAnswer: prober.answered},
+            on_message={PathAsk: cluster.in_background(prober.answer), PathAnswer: prober.answered},
             tasks=[prober.run],
             rulesets=[prober.ruleset],
             queries=[QUERY.answered_by(prober.answer_query)],

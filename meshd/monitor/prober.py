@@ -24,6 +24,7 @@ from meshd.model import Address, HostId, NetworkId, text_first, text_ip
 from meshd.monitor import frames
 from meshd.monitor.schedule import Path, Schedule
 from meshd.plan import tunnel
+from meshd.plan.served import Served
 from meshd.runtime import wakeups
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.query import Query
@@ -56,7 +57,8 @@ class Outage(NamedTuple):
 class Prober:
     """Probes the VXLAN and WireGuard paths to other hosts, and keeps the list of broken paths."""
 
-    def __init__(self, cluster: Cluster) -> None:
+    def __init__(self, cluster: Cluster, served: Served) -> None:
+        self._served = served
         self._cluster = cluster
         self._schedule = Schedule(cluster.me)
         self._networks: dict[Path, list[NetworkId]] = {}  # the networks that use each path
@@ -123,7 +125,7 @@ class Prober:
             if network is not None and network.driver == "overlay":
                 hosts = cluster.endpoints.hosts_on(id_)
                 # Every host forwards a published service's clients to the hosts that have endpoints.
-                is_called_by_all = cluster.served.networks.get(id_) and cluster.me in hosts
+                is_called_by_all = self._served.networks.get(id_) and cluster.me in hosts
                 for host in able if is_called_by_all else able & hosts:
                     networks[Path(host, is_encrypted(network))].append(id_)
         self._networks = dict(networks)

@@ -11,6 +11,7 @@ import structlog
 from meshd.errors import Conflict, MeshdError
 from meshd.model import Item, Network, NetworkId, text_id
 from meshd.networks import networks, update
+from meshd.networks.grant_requests import GrantRequests
 from meshd.plan import recovered
 from meshd.runtime.cluster import Cluster
 from meshd.state.addresses.layout import Layout
@@ -24,7 +25,7 @@ log = structlog.get_logger()
 
 
 async def adopt_networks(
-    cluster: Cluster, found: Mapping[NetworkId, Network], *, alone: bool
+    cluster: Cluster, grant_requests: GrantRequests, found: Mapping[NetworkId, Network], *, alone: bool
 ) -> list[NetworkId]:
     """Write records for the networks and subnets in ``found`` that have none. Return the new networks' ids.
 
@@ -49,7 +50,7 @@ async def adopt_networks(
             id=text_id(id_),
         )
     for id_ in mine.keys() & cluster.networks.keys():
-        await _widen(cluster, id_, mine[id_])
+        await _widen(cluster, grant_requests, id_, mine[id_])
     return [*new]
 
 
@@ -61,7 +62,7 @@ def _may_be_default(cluster: Cluster, network: Network) -> bool:
     return any(prefix.overlaps(ipaddress.ip_network(pool)) for pool in cluster.settings.pools.v4)
 
 
-async def _widen(cluster: Cluster, id_: NetworkId, found: Network) -> None:
+async def _widen(cluster: Cluster, grant_requests: GrantRequests, id_: NetworkId, found: Network) -> None:
     """Add to a network's record the subnets that only the kernel has. No other host may know the network."""
     has = {subnet.cidr for subnet in cluster.networks[id_].subnets}
     lacking = [subnet for subnet in found.subnets if subnet.cidr not in has]
@@ -71,7 +72,12 @@ async def _widen(cluster: Cluster, id_: NetworkId, found: Network) -> None:
         prefixes = parse_subnets([subnet.cidr for subnet in subnets])
         try:
             await update.add(
-                cluster, networks.by_id(cluster, id_), prefixes, tuple(s.gateway for s in subnets), alone=True
+                cluster,
+                grant_requests,
+                networks.by_id(cluster, id_),
+                prefixes,
+                tuple(s.gateway for s in subnets),
+                alone=True,
             )
         except MeshdError as error:
             log.warning("subnet not adopted", subnet=subnets[0].cidr, error=error.what)

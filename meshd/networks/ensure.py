@@ -31,7 +31,9 @@ YOUNG_MS = 60_000
 NO_BRIDGE = AlarmKind("no-bridge", check="networks")
 
 
-async def ensure_network(cluster: Cluster, request: NetworkRequest) -> tuple[Item, bool]:
+async def ensure_network(
+    cluster: Cluster, cluster_lock: ClusterLock, request: NetworkRequest
+) -> tuple[Item, bool]:
     """Return the requested network, and whether it was newly created.
 
     Raises the errors of networks.create_network, or Conflict listing the differences if a different network
@@ -40,7 +42,7 @@ async def ensure_network(cluster: Cluster, request: NetworkRequest) -> tuple[Ite
     there, new = _named(cluster, request.name), False
     if there is None:
         try:
-            there, new = await create_once(cluster, request), True
+            there, new = await create_once(cluster, cluster_lock, request), True
         except Conflict:
             there = _named(cluster, request.name)  # a concurrent request may have created it
             if there is None:
@@ -63,17 +65,21 @@ async def ensure_network(cluster: Cluster, request: NetworkRequest) -> tuple[Ite
     return there, new
 
 
-async def create_once(cluster: Cluster, request: NetworkRequest, network_id: NetworkId | None = None) -> Item:
+async def create_once(
+    cluster: Cluster, cluster_lock: ClusterLock, request: NetworkRequest, network_id: NetworkId | None = None
+) -> Item:
     """Create a network like networks.create_network, after any other host that is creating the same name."""
-    async with creating(cluster, request, request.name):
+    async with creating(cluster, cluster_lock, request, request.name):
         return await networks.create_network(cluster, request, network_id=network_id)
 
 
-def creating(cluster: Cluster, request: NetworkRequest, identity: str) -> AbstractAsyncContextManager[None]:
+def creating(
+    cluster: Cluster, cluster_lock: ClusterLock, request: NetworkRequest, identity: str
+) -> AbstractAsyncContextManager[None]:
     """Return the lock for creating the network that ``identity`` stands for. A bridge network needs none."""
     if KIND_OF_DRIVER.get(request.driver) != Kind.NETWORK:
         return nullcontext()
-    return cluster.part(ClusterLock).held(f"network {identity}")
+    return cluster_lock.held(f"network {identity}")
 
 
 def _may_have_duplicates(cluster: Cluster, there: Item) -> bool:

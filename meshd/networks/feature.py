@@ -34,11 +34,10 @@ class NetworksFeature(Feature):
         cluster, grant_requests = self.cluster, self.grant_requests
 
         def network_changed(change: Change) -> None:
-            if isinstance(change.former, Network) and change.item is not None and change.item.dead:
+            if change.before and isinstance(change.former, Network) and change.item and change.item.dead:
                 cluster.background(keep_if_in_use, cluster, change.before)
 
         yield Hooks(
-            parts=[grant_requests, self.cluster_lock],
             queries=[clusterlock.QUERY.answered_by(self.cluster_lock.answer)],
             on_message={BlockAnswer: grant_requests.answered, Held: grant_requests.held},
             on_record={Kind.NETWORK: network_changed, Kind.LOCAL_NETWORK: network_changed},

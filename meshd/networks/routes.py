@@ -3,31 +3,38 @@
 from meshd.http.route import Call, Made, Route
 from meshd.networks import update, views
 from meshd.networks.ensure import ensure_network
+from meshd.networks.grant_requests import GrantRequests
 from meshd.networks.views import NetworkDetail, NetworkShape
+from meshd.runtime.cluster import Cluster
+from meshd.runtime.clusterlock import ClusterLock
 from meshd.state.networks.request import NetworkRequest
 
 
-async def _list_networks(call: Call) -> list[NetworkShape]:
+async def _list_networks(cluster: Cluster, call: Call) -> list[NetworkShape]:
     """List the networks."""
-    return views.all_networks(call.cluster)
+    return views.all_networks(cluster)
 
 
-async def _create_network(call: Call, body: NetworkRequest) -> Made[NetworkDetail]:
+async def _create_network(
+    cluster: Cluster, cluster_lock: ClusterLock, call: Call, body: NetworkRequest
+) -> Made[NetworkDetail]:
     """Create a network.
 
     If it already exists with these settings, the status is 200. If it exists with others, it is 409."""
-    item, new = await ensure_network(call.cluster, body)
-    return Made(views.network(call.cluster, item), new)
+    item, new = await ensure_network(cluster, cluster_lock, body)
+    return Made(views.network(cluster, item), new)
 
 
-async def _get_network(call: Call) -> NetworkDetail:
+async def _get_network(cluster: Cluster, call: Call) -> NetworkDetail:
     """Get a network by name or id."""
-    return views.named_network(call.cluster, call.part)
+    return views.named_network(cluster, call.path_value)
 
 
-async def _update_network(call: Call, body: update.NetworkUpdate) -> NetworkDetail:
+async def _update_network(
+    cluster: Cluster, grant_requests: GrantRequests, call: Call, body: update.NetworkUpdate
+) -> NetworkDetail:
     """Add subnets to a network, or change its labels."""
-    return views.network(call.cluster, await update.update_network(call.cluster, call.part, body))
+    return views.network(cluster, await update.update_network(cluster, grant_requests, call.path_value, body))
 
 
 ROUTES = (

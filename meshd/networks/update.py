@@ -35,7 +35,9 @@ class NetworkUpdate(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     remove_labels: tuple[str, ...] = ()
 
 
-async def update_network(cluster: Cluster, name_or_id: str, wanted: NetworkUpdate) -> Item:
+async def update_network(
+    cluster: Cluster, grant_requests: GrantRequests, name_or_id: str, wanted: NetworkUpdate
+) -> Item:
     """Update a network and return it. Subnets and labels that it already has are not an error.
 
     Raises BadRequest, NotFound, Conflict (subnets overlap, the network is being removed, or its creator and
@@ -56,7 +58,7 @@ async def update_network(cluster: Cluster, name_or_id: str, wanted: NetworkUpdat
     prefixes = parse_subnets(wanted.add_subnets, "add-subnet")
     adds_subnets = not _has(network, prefixes, wanted.gateways)
     if adds_subnets:
-        await add(cluster, item, prefixes, wanted.gateways)
+        await add(cluster, grant_requests, item, prefixes, wanted.gateways)
     if labels != network.labels or (cluster.may_miss_edits and (wanted.labels or wanted.remove_labels)):
         async with cluster.locks.planning:
             labels = _labels(networks.facts(_stored(cluster, item)), wanted)
@@ -108,7 +110,13 @@ def _stored(tables: Tables, item: Item) -> Item:
 
 
 async def add(
-    cluster: Cluster, item: Item, prefixes: list[Prefix], gateways: tuple[str, ...], *, alone: bool = False
+    cluster: Cluster,
+    grant_requests: GrantRequests,
+    item: Item,
+    prefixes: list[Prefix],
+    gateways: tuple[str, ...],
+    *,
+    alone: bool = False,
 ) -> None:
     """Add subnets to a network, or ask the host that created the network to add them.
 
@@ -129,7 +137,7 @@ async def add(
     if opener == cluster.me:
         await _open(cluster, item, prefixes, gateways, alone=alone)
     else:
-        await cluster.part(GrantRequests).subnet(opener, item.id, [*map(str, prefixes)], gateways)
+        await grant_requests.subnet(opener, item.id, [*map(str, prefixes)], gateways)
 
 
 def reachable_opener(cluster: Cluster, item: Item) -> HostId:

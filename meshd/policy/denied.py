@@ -10,6 +10,7 @@ import trio
 from meshd.hosts import queries
 from meshd.model import NetworkId, text_ip
 from meshd.policy import propagation, requests
+from meshd.policy.domains import DomainRules
 from meshd.policy.flowends import FlowEnds
 from meshd.policy.history import End, Flow, Seen
 from meshd.policy.peers import Role, endpoint_peer
@@ -67,13 +68,12 @@ class Denials(msgspec.Struct, frozen=True):
 QUERY = Query("policy-denied", cast("type[NetworkId | None]", NetworkId | None), Denials)
 
 
-async def collect(cluster: Cluster, network: NetworkId | None) -> Denials:
+async def collect(cluster: Cluster, policies: Policies, network: NetworkId | None) -> Denials:
     """Collect the denied flows of ``network``, or of all isolated networks.
 
     All hosts are asked, because a host keeps the flows of endpoints that have ended.
     """
-    policies = cluster.part(Policies).networks
-    isolated = any(policy.isolations and network in (None, id_) for id_, policy in policies.items())
+    isolated = any(policy.isolations and network in (None, id_) for id_, policy in policies.networks.items())
     hosts = propagation.policy_hosts(cluster) if isolated else set()
     if network is not None and cluster.networks[network].driver == "bridge":
         hosts &= {cluster.me}
@@ -89,9 +89,14 @@ def _rank(flow: DeniedFlow) -> tuple[object, ...]:
     return -flow.packets, flow.network, flow.source, flow.destination, flow.port, flow.direction, flow.host
 
 
-async def answer(cluster: Cluster, wanted: NetworkId | None) -> Denials:
+async def answer(
+    cluster: Cluster,
+    policies: Policies,
+    domain_rules: DomainRules,
+    recorder: Recorder,
+    wanted: NetworkId | None,
+) -> Denials:
     """Report this host's denied flows, except those that the policy allows by now."""
-    recorder = cluster.part(Recorder)
     await recorder.read()
     async with recorder.lock:
         kept, gaps = [*recorder.history.flows.items(), *recorder.waiting], dict(recorder.history.gaps)
@@ -102,7 +107,9 @@ async def answer(cluster: Cluster, wanted: NetworkId | None) -> Denials:
     # The IPv4 and IPv6 flows between the same two names compare equal, so their counts are added.
     shown: dict[DeniedFlow, Seen] = {}
     for network, flows in by_network.items():
-        for number, (each, seen) in enumerate(_still_denied(cluster, network, flows), 1):
+        for number, (each, seen) in enumerate(
+            _still_denied(cluster, policies, domain_rules, recorder, network, flows), 1
+        ):
             if each is not None:
                 shown[each] = seen.plus(shown.get(each))
             if not number % AT_ONCE:
@@ -124,13 +131,21 @@ async def answer(cluster: Cluster, wanted: NetworkId | None) -> Denials:
 
 
 def _still_denied(
-    cluster: Cluster, network: NetworkId, flows: Sequence[tuple[Flow, Seen]]
+    cluster: Cluster,
+    policies: Policies,
+    domain_rules: DomainRules,
+    recorder: Recorder,
+    network: NetworkId,
+    flows: Sequence[tuple[Flow, Seen]],
 ) -> Iterator[tuple[DeniedFlow | None, Seen]]:
     """Describe each of a network's flows, or yield None for it if the policy no longer denies it."""
     running = (endpoint_peer(cluster.endpoints[id_]) for id_ in cluster.endpoints.on(network))
-    ended = [end.peer() for on, end, _ in cluster.part(Recorder).history.ended.values() if on == network]
+    ended = [end.peer() for on, end, _ in recorder.history.ended.values() if on == network]
     ended += map(End.peer, {end for flow, _ in flows for end in (flow.source, flow.destination)})
-    suggester, ends = Suggester(cluster.part(Policies).of(network), [*running, *ended]), FlowEnds(cluster)
+    suggester, ends = (
+        Suggester(policies.of(network), [*running, *ended]),
+        FlowEnds(cluster, policies, domain_rules),
+    )
     callers: dict[Hashable, set[Labels]] = {}
     outsiders: dict[Hashable, set[bytes | None]] = {}
     for flow, _ in flows:

@@ -39,7 +39,11 @@ CONNECTIONS_FRESH_S = 5.0
 class DomainRules:
     """The answers that this host's endpoints have received for the names in domain rules."""
 
-    def __init__(self, cluster: Cluster, policies: Policies) -> None:
+    def __init__(
+        self, cluster: Cluster, resolver: Resolver, static_names: StaticNames, policies: Policies
+    ) -> None:
+        self._resolver = resolver
+        self._static_names = static_names
         self._cluster, self._policies = cluster, policies
         self.lookups: dict[EndpointId, Lookups] = lookupfiles.load(self._folder(), self._clocks)
         self.on_change: Callable[[EndpointId, Set[bytes]], None] = lambda *_: None
@@ -109,7 +113,7 @@ class DomainRules:
         if endpoint is None:
             return {}
         # meshd answers for a static name also if the client has appended a search domain to it.
-        static, parts = self._cluster.part(StaticNames), asked.split(".")
+        static, parts = self._static_names, asked.split(".")
         starts = (".".join(parts[:end]) for end in range(1, len(parts)))
         found: dict[str, Set[bytes] | None] = {name: set(static[name]) for name in starts if name in static}
         aliases = self.lookups[id_].leading_to(asked, self._cluster.now()) if id_ in self.lookups else []
@@ -185,7 +189,7 @@ class DomainRules:
         permits = (*update.permits.added, *update.permits.removed)
         if any(each.destination.form is Form.DOMAIN for each in permits):
             self._networks = self._by_address = None
-            self._cluster.part(Resolver).forget()  # a cached reply for a static name would bypass the watch
+            self._resolver.forget()  # a cached reply for a static name would bypass the watch
 
     def _with_rules(self) -> set[NetworkId]:
         if self._networks is None:

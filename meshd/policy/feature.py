@@ -5,6 +5,7 @@ from functools import partial
 from pathlib import Path
 from typing import ClassVar
 
+from meshd.dns.records import StaticNames
 from meshd.dns.server import Resolver
 from meshd.endpoints.adoption import Adoption
 from meshd.feature import Feature, Metric
@@ -12,7 +13,9 @@ from meshd.model import Endpoint, Grant, Isolation, Kind, Rule, Service, text_id
 from meshd.plan import names
 from meshd.policy import barrier, denied, domains, enforceable, newrules, propagation, records, requests
 from meshd.policy.apply import routes as apply
+from meshd.policy.apply.context import ApplyContext
 from meshd.policy.connections import Connections
+from meshd.policy.context import PolicyContext
 from meshd.policy.domains import DomainRules
 from meshd.policy.editor import Editor
 from meshd.policy.enforce import Enforcer
@@ -25,9 +28,11 @@ from meshd.policy.served import owner_labels, served
 from meshd.policy.tracker import Tracker
 from meshd.policy.twins import Merger
 from meshd.runtime.cluster import Cluster
+from meshd.runtime.clusterlock import ClusterLock
 from meshd.runtime.hooks import Hooks, Job
 from meshd.runtime.tables import Tables
-from meshd.services.dataplane import DataPlane
+from meshd.services.context import ServiceContext
+from meshd.services.declarations import Declarations
 from meshd.services.spec import settings_of
 from meshd.state.internet import host_addresses
 from meshd.state.store import Change
@@ -39,19 +44,30 @@ class PolicyFeature(Feature):
     routes = (*ROUTES, *apply.ROUTES)
 
     def __init__(
-        self, cluster: Cluster, resolver: Resolver, adoption: Adoption, data_plane: DataPlane
+        self,
+        cluster: Cluster,
+        cluster_lock: ClusterLock,
+        resolver: Resolver,
+        static_names: StaticNames,
+        adoption: Adoption,
+        service_ctx: ServiceContext,
+        declarations: Declarations,
     ) -> None:
         self.cluster = cluster
         self.adoption = adoption
-        self.data_plane = data_plane
+        self.data_plane = service_ctx.data_plane
         self.policies = policies = Policies()
         self.editor = Editor(cluster, policies)
         self.enforcer = Enforcer(cluster, policies)
-        self.domain_rules = DomainRules(cluster, policies)
-        self.recorder = Recorder(cluster)
-        self.merger = Merger(cluster)
+        self.domain_rules = DomainRules(cluster, resolver, static_names, policies)
+        self.recorder = Recorder(cluster, policies, self.enforcer, self.domain_rules)
+        self.merger = Merger(cluster, service_ctx, cluster_lock, policies, self.editor)
         self.ledger = Ledger(cluster.store, cluster.networks, self.enforcer.tables.lost)
         self.handover = Handover()
+        self.policy_ctx = PolicyContext(cluster, policies, service_ctx.service_table, resolver)
+        self.apply_ctx = ApplyContext(
+            cluster, cluster_lock, self.editor, self.policy_ctx, service_ctx, declarations, static_names
+        )
         resolver.listeners.append(self.enforcer.tables.set_resolvers)
         resolver.directory.watch_of = self.domain_rules.watch_of
 
@@ -76,13 +92,12 @@ class PolicyFeature(Feature):
         yield self._record_hooks()
         yield self._enforcement_hooks()
         yield Hooks(
-            parts=[self.ledger],
             rulesets=[self.ledger],
             index=dict.fromkeys(records.KINDS, self.ledger.follow),
             on_record=dict.fromkeys((Kind.NETWORK, Kind.LOCAL_NETWORK), self.ledger.network_changed),
         )
         yield self._outside_hooks()
-        yield Hooks(parts=[self.handover], rulesets=[self.handover], tasks=[self._delete_handover_table])
+        yield Hooks(rulesets=[self.handover], tasks=[self._delete_handover_table])
 
     async def _delete_handover_table(self) -> None:
         """As a task, this runs once the policy's own rules are in the kernel."""
@@ -113,7 +128,6 @@ class PolicyFeature(Feature):
             return "" if error is None else error.what
 
         return Hooks(
-            parts=[policies, self.editor, recorder, merger],
             index={
                 **dict.fromkeys(records.KINDS, policies.follow),
                 **dict.fromkeys((Kind.SERVICE, Kind.LOCAL_SERVICE), index_service),
@@ -123,6 +137,7 @@ class PolicyFeature(Feature):
                 **dict.fromkeys((Kind.NETWORK, Kind.LOCAL_NETWORK, Kind.SERVICE), merger.record_changed),
                 **dict.fromkeys((Kind.ENDPOINT, Kind.LOCAL_ENDPOINT), recorder.endpoint_changed),
             },
+            parts=[policies, self.policy_ctx],
             tasks=[recorder.run, merger.run],
             jobs=[
                 Job(partial(enforceable.update_alarms, cluster, policies)),
@@ -132,7 +147,9 @@ class PolicyFeature(Feature):
             queries=[
                 propagation.QUERY.answered_by(partial(propagation.answer, cluster, programmed)),
                 enforceable.QUERY.answered_by(partial(enforceable.answer, cluster)),
-                denied.QUERY.answered_by(partial(denied.answer, cluster)),
+                denied.QUERY.answered_by(
+                    partial(denied.answer, cluster, self.policies, self.domain_rules, self.recorder)
+                ),
             ],
         )
 
@@ -174,7 +191,6 @@ class PolicyFeature(Feature):
                 tables.release_lost()
 
         return Hooks(
-            parts=[enforcer],
             rulesets=[tables],
             index=dict.fromkeys((Kind.ISOLATION, Kind.LOCAL_ISOLATION), isolation_changed),
             on_record={
@@ -198,7 +214,6 @@ class PolicyFeature(Feature):
                 rules.endpoint_changed(change.key.id)
 
         return Hooks(
-            parts=[rules],
             on_record={
                 **dict.fromkeys((Kind.ENDPOINT, Kind.LOCAL_ENDPOINT), endpoint_changed),
                 Kind.ATTACHMENT: lambda change: rules.endpoint_changed(change.key.id),

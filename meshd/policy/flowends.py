@@ -31,9 +31,11 @@ _Holders = dict[bytes | str, list[Holder]]  # each list is sorted by ``ended``
 class FlowEnds:
     """The endpoints at one moment, together with the ``former`` ones that have just ended, oldest first."""
 
-    def __init__(self, cluster: Cluster, former: Iterable[Holder] = ()) -> None:
+    def __init__(
+        self, cluster: Cluster, policies: Policies, domain_rules: DomainRules, former: Iterable[Holder] = ()
+    ) -> None:
         self._cluster, self._former = cluster, [*former]
-        self._policies, self._domains = cluster.part(Policies), cluster.part(DomainRules)
+        self._policies, self._domains = policies, domain_rules
         self._networks: dict[NetworkId, _Holders] = {}
 
     def flow(self, denied: Denied, at: float) -> Flow | None:

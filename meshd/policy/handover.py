@@ -86,12 +86,12 @@ def _is_rolled_back() -> bool:
     return Path(names.__file__).exists() and not Path(barrier.__file__).exists()
 
 
-async def at_stop(cluster: Cluster) -> None:
+async def at_stop(cluster: Cluster, enforcer: Enforcer, ledger: Ledger, handover: Handover) -> None:
     """Remove the barrier after a rollback. Otherwise write the table, if any endpoint needs it."""
     if _is_rolled_back():
-        await cluster.reconciler.remove_barrier(cluster.part(Ledger))
+        await cluster.reconciler.remove_barrier(ledger)
         return
-    handover, wanted = cluster.part(Handover), cluster.part(Enforcer).tables.wanted()
+    wanted = enforcer.tables.wanted()
     ports = [
         handover.key(_PORTS[each.set], barrier.barred_by(each).port) for each in wanted if each.set in _PORTS
     ]

@@ -94,15 +94,14 @@ class Ledger(Ruleset):
             self.put(id_, {} if element is None else {element: b""})
 
 
-async def at_start(cluster: Cluster) -> None:
+async def at_start(cluster: Cluster, enforcer: Enforcer, ledger: Ledger) -> None:
     """Remove the rules that a restore has brought back. Call this before the first write to the kernel.
 
     If the restore has dropped an isolation, the network's policy counts as lost, so running endpoints keep
     their rules. Raises KernelError, or Unavailable on a disk error.
     """
-    ledger = cluster.part(Ledger)
     revived, incomplete = ledger.compare(await cluster.reconciler.held(ledger))
-    cluster.part(Enforcer).tables.recorded -= incomplete
+    enforcer.tables.recorded -= incomplete
     for item in revived:
         if isinstance(item.body, Rule):
             rule = requests.described(item.body)

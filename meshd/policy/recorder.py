@@ -16,6 +16,7 @@ from meshd.model import Endpoint
 from meshd.plan.elements import Element
 from meshd.policy.chains import DENIED_MAX
 from meshd.policy.deniedsets import DENIED_SETS, Denied, parse_denied
+from meshd.policy.domains import DomainRules
 from meshd.policy.enforce import Enforcer
 from meshd.policy.flowends import FlowEnds, Holder
 from meshd.policy.history import End, Flow, History, Saved, Seen
@@ -40,7 +41,12 @@ AT_ONCE = 250  # flows per turn of the event loop
 class Recorder:
     """Keeps this host's denied flows."""
 
-    def __init__(self, cluster: Cluster) -> None:
+    def __init__(
+        self, cluster: Cluster, policies: Policies, enforcer: Enforcer, domain_rules: DomainRules
+    ) -> None:
+        self._domain_rules = domain_rules
+        self._enforcer = enforcer
+        self._policies = policies
         self._cluster = cluster
         self.history = History()
         self.waiting: list[tuple[Flow, Seen]] = []
@@ -55,7 +61,7 @@ class Recorder:
     def endpoint_changed(self, change: Change) -> None:
         """Remember an endpoint that has ended, and have its flows read before its addresses are reused."""
         before, after, cluster = change.former, change.body, self._cluster
-        if not isinstance(before, Endpoint) or not cluster.part(Policies).of(before.network).isolations:
+        if not isinstance(before, Endpoint) or not self._policies.of(before.network).isolations:
             return
         if isinstance(after, Endpoint) and after.created_ms == before.created_ms:
             return
@@ -86,10 +92,10 @@ class Recorder:
 
     async def read(self) -> None:
         """Move the kernel's denied flows into the history. Raises KernelError."""
-        cluster, tables = self._cluster, self._cluster.part(Enforcer).tables
+        cluster, tables = self._cluster, self._enforcer.tables
         async with self.lock:
             began, found = self._now(), dict[Element, tuple[Denied, float]]()
-            in_use = any(policy.isolations for policy in cluster.part(Policies).networks.values())
+            in_use = any(policy.isolations for policy in self._policies.networks.values())
             overflowed = False
             for name in DENIED_SETS if in_use and (tables.ports or self._former) else ():
                 learned = await cluster.reconciler.learned(tables, name)
@@ -112,7 +118,10 @@ class Recorder:
 
     async def _record(self, found: dict[Element, tuple[Denied, float]], now: float) -> bool:
         """Add flows, each with the time of its reading, to the history. Return whether to save at once."""
-        history, ends = self.history, FlowEnds(self._cluster, self._former)
+        history, ends = (
+            self.history,
+            FlowEnds(self._cluster, self._policies, self._domain_rules, self._former),
+        )
         earlier, self._waiting_since, self.waiting, is_new = self._waiting_since, {}, [], False
         for number, (element, (denied, read_at)) in enumerate(found.items(), 1):
             if not number % AT_ONCE:

@@ -8,6 +8,7 @@ from meshd.http.route import SWITCH, Call, Made, Query, Route
 from meshd.model import Rule
 from meshd.networks import networks
 from meshd.policy import denied, records, scenes, spelling
+from meshd.policy.context import PolicyContext
 from meshd.policy.decide import EGRESS
 from meshd.policy.editor import Edited, Editor
 from meshd.policy.records import Entry, Policies
@@ -84,10 +85,10 @@ class PolicyRemoval(msgspec.Struct, frozen=True):
     warnings: list[str]
 
 
-def _show(cluster: Cluster, entry: Entry) -> PolicyEntry:
+def _show(cluster: Cluster, policies: Policies, entry: Entry) -> PolicyEntry:
     id_, network = records.id_of(entry).hex(), cluster.networks.shown(entry.network) or entry.network.hex()
     if isinstance(entry, Rule):
-        source, to, exceptions = spelling.of_rule(entry, cluster.part(Policies).of(entry.network).services)
+        source, to, exceptions = spelling.of_rule(entry, policies.of(entry.network).services)
         return PolicyEntry(
             id_,
             network,
@@ -108,20 +109,20 @@ def _show(cluster: Cluster, entry: Entry) -> PolicyEntry:
     )
 
 
-def _made(cluster: Cluster, edited: Edited) -> Made[PolicyChange]:
-    notes = scenes.notes_on(cluster, edited.entries)
-    shown = [_show(cluster, each) for each in edited.entries]
+def _made(cluster: Cluster, policies: Policies, edited: Edited) -> Made[PolicyChange]:
+    notes = scenes.notes_on(cluster, policies, edited.entries)
+    shown = [_show(cluster, policies, each) for each in edited.entries]
     return Made(PolicyChange(shown, edited.warnings, notes), edited.changed)
 
 
-def _network(call: Call) -> bytes | None:
+def _network(cluster: Cluster, call: Call) -> bytes | None:
     name = call.request.query.get("network")
-    return None if name is None else networks.resolve(call.cluster, name).id
+    return None if name is None else networks.resolve(cluster, name).id
 
 
-async def _list_policy(call: Call) -> list[PolicyEntry]:
+async def _list_policy(cluster: Cluster, policies: Policies, editor: Editor, call: Call) -> list[PolicyEntry]:
     """List the isolations and rules."""
-    found = [_show(call.cluster, entry) for _, entry in call.cluster.part(Editor).entries(_network(call))]
+    found = [_show(cluster, policies, entry) for _, entry in editor.entries(_network(cluster, call))]
     return sorted(
         found,
         key=lambda each: (
@@ -131,9 +132,11 @@ async def _list_policy(call: Call) -> list[PolicyEntry]:
     )  # fmt: skip
 
 
-async def _isolate_endpoints(call: Call, body: IsolateRequest) -> Made[PolicyChange]:
+async def _isolate_endpoints(
+    cluster: Cluster, policies: Policies, editor: Editor, call: Call, body: IsolateRequest
+) -> Made[PolicyChange]:
     """Isolate endpoints, so that only rules let their traffic pass."""
-    edited = await call.cluster.part(Editor).isolate(
+    edited = await editor.isolate(
         body.network,
         body.select,
         ingress=body.ingress,
@@ -141,33 +144,33 @@ async def _isolate_endpoints(call: Call, body: IsolateRequest) -> Made[PolicyCha
         audit=body.audit,
         reject=body.reject,
     )
-    return _made(call.cluster, edited)
+    return _made(cluster, policies, edited)
 
 
-async def _add_rule(call: Call, body: AllowRequest) -> Made[PolicyChange]:
+async def _add_rule(
+    cluster: Cluster, policies: Policies, editor: Editor, call: Call, body: AllowRequest
+) -> Made[PolicyChange]:
     """Allow connections from one selector to another."""
-    edited = await call.cluster.part(Editor).allow(
-        body.network, body.source, body.destination, body.ports, body.exceptions
-    )
-    return _made(call.cluster, edited)
+    edited = await editor.allow(body.network, body.source, body.destination, body.ports, body.exceptions)
+    return _made(cluster, policies, edited)
 
 
-async def _remove_policy_entry(call: Call) -> PolicyRemoval:
+async def _remove_policy_entry(cluster: Cluster, editor: Editor, call: Call) -> PolicyRemoval:
     """Remove a rule or an isolation, given its id or the start of it."""
-    return PolicyRemoval(True, (await call.cluster.part(Editor).remove(call.part)).warnings)
+    return PolicyRemoval(True, (await editor.remove(call.path_value)).warnings)
 
 
-async def _test_policy(call: Call) -> scenes.Judgement:
+async def _test_policy(cluster: Cluster, policy_ctx: PolicyContext, call: Call) -> scenes.Judgement:
     """Judge a flow by the policy, without sending a packet."""
     source, destination, port, network = (call.request.query.get(each.name, "") for each in TEST)
     return await scenes.judge_with_lookups(
-        call.cluster, source, destination, port, network, future=call.switch("future")
+        policy_ctx, source, destination, port, network, future=call.switch("future")
     )
 
 
-async def _list_denied(call: Call) -> denied.Denials:
+async def _list_denied(cluster: Cluster, policies: Policies, call: Call) -> denied.Denials:
     """List the flows that no rule allowed, from all hosts, with the rules that would allow them."""
-    return await denied.collect(call.cluster, _network(call))
+    return await denied.collect(cluster, policies, _network(cluster, call))
 
 
 ROUTES = (

@@ -13,6 +13,7 @@ from meshd.model import Endpoint, Isolation, NetworkId, Rule
 from meshd.networks import networks
 from meshd.plan.firewall import isolates_ports
 from meshd.policy import domains, requests, spelling
+from meshd.policy.context import PolicyContext
 from meshd.policy.decide import Policy
 from meshd.policy.examine import Outcome, Party, Scene, explain, imagined_note, short_id
 from meshd.policy.newrules import CAPABILITY
@@ -36,7 +37,6 @@ from meshd.policy.selectors import (
 from meshd.policy.suggest import Suggester
 from meshd.policy.unmatched import advice, no_match, shadowed, unmatched
 from meshd.runtime.cluster import Cluster
-from meshd.services.table import ServiceTable
 from meshd.state import labels
 from meshd.state.internet import host_addresses
 
@@ -59,21 +59,24 @@ class Judgement(msgspec.Struct, frozen=True):
     remedy: str = ""
 
 
-def scene_of(cluster: Cluster, network: NetworkId, endpoints: Iterable[Endpoint] | None = None) -> Scene:
+def scene_of(ctx: PolicyContext, network: NetworkId, endpoints: Iterable[Endpoint] | None = None) -> Scene:
     """Collect a network's policy, services and ``endpoints`` (by default all), for judging flows."""
+    cluster = ctx.cluster
     if endpoints is None:
         endpoints = (cluster.endpoints[id_] for id_ in cluster.endpoints.on(network))
-    published = {each.name: each.published for each in cluster.part(ServiceTable).on(network).values()}
-    policy = cluster.part(Policies).of(network)
+    published = {each.name: each.published for each in ctx.service_table.on(network).values()}
+    policy = ctx.policies.of(network)
     hosts = host_addresses(cluster.hosts.values())
-    return Scene(cluster.networks[network], policy, [*endpoints], resolvers(cluster), published, hosts)
+    return Scene(
+        cluster.networks[network], policy, [*endpoints], resolvers(cluster, ctx.resolver), published, hosts
+    )
 
 
 async def _resolved(
-    cluster: Cluster, network: NetworkId, callers: Iterable[Endpoint], called: Selector
+    cluster: Cluster, policies: Policies, network: NetworkId, callers: Iterable[Endpoint], called: Selector
 ) -> Mapping[tuple[bytes, bytes], tuple[str, ...]]:
     """Ask the callers' hosts which names they have resolved to a single address. Raises Unavailable."""
-    if not cluster.part(Policies).of(network).selectors.domains or called.form is not Form.PREFIX:
+    if not policies.of(network).selectors.domains or called.form is not Form.PREFIX:
         return {}
     ip = prefix_of(called)[0].packed
     if (
@@ -94,29 +97,29 @@ async def _resolved(
     return {(own, ip): names for answer in answers.values() for own, names in answer}
 
 
-def resolvers(cluster: Cluster) -> list[bytes]:
+def resolvers(cluster: Cluster, resolver: Resolver) -> list[bytes]:
     """Return the DNS servers that this host's containers may always query."""
-    return [ipaddress.ip_address(each).packed for each in cluster.part(Resolver).redirected]
+    return [ipaddress.ip_address(each).packed for each in resolver.redirected]
 
 
 def judge(
-    cluster: Cluster, source: str, destination: str, port: str, network: str, *, future: bool = False
+    ctx: PolicyContext, source: str, destination: str, port: str, network: str, *, future: bool = False
 ) -> Judgement:
     """Answer `policy test`. ``port`` and ``network`` may be "". Raises BadRequest, NotFound, Conflict.
 
     Unless ``future`` is set, a name, service or label selector must match a running endpoint.
     """
-    if isinstance(asked := _question(cluster, source, destination, port, network, future=future), Judgement):
+    if isinstance(asked := _question(ctx, source, destination, port, network, future=future), Judgement):
         return asked
     id_, scene, ends, ports = asked
-    return _judgement(cluster, id_, scene, scene.examine(*ends, ports), ends, ports)
+    return _judgement(ctx.cluster, id_, scene, scene.examine(*ends, ports), ends, ports)
 
 
 async def judge_with_lookups(
-    cluster: Cluster, source: str, destination: str, port: str, network: str, *, future: bool = False
+    ctx: PolicyContext, source: str, destination: str, port: str, network: str, *, future: bool = False
 ) -> Judgement:
     """Like ``judge``, but count the names that callers have resolved. Also raises Unavailable."""
-    if isinstance(asked := _question(cluster, source, destination, port, network, future=future), Judgement):
+    if isinstance(asked := _question(ctx, source, destination, port, network, future=future), Judgement):
         return asked
     id_, scene, ends, ports = asked
     service = scene.policy.services.get(ends[0].value) if ends[0].form is Form.NAME_OR_SERVICE else None
@@ -126,19 +129,20 @@ async def judge_with_lookups(
         for each in scene.endpoints
         if any(matches(one, endpoint_peer(each, ip)) for one in meant for ip in each.ips)
     )
-    scene = scene._replace(resolved=await _resolved(cluster, id_, callers, ends[1]))
-    return _judgement(cluster, id_, scene, scene.examine(*ends, ports), ends, ports)
+    scene = scene._replace(resolved=await _resolved(ctx.cluster, ctx.policies, id_, callers, ends[1]))
+    return _judgement(ctx.cluster, id_, scene, scene.examine(*ends, ports), ends, ports)
 
 
 def _question(
-    cluster: Cluster, source: str, destination: str, port: str, network: str, *, future: bool
+    ctx: PolicyContext, source: str, destination: str, port: str, network: str, *, future: bool
 ) -> tuple[NetworkId, Scene, tuple[Selector, Selector], Ports] | Judgement:
     """Parse the arguments of `policy test`, and find their network. Without one, return the verdict."""
+    cluster = ctx.cluster
     ends = parse_end(source), parse_end(destination)
     requests.check_caller(ends[0])
     ports = parse_port(port) if port else ALL_PORTS
     among = [networks.resolve(cluster, network).id] if network else list(cluster.networks)
-    scenes = {id_: scene_of(cluster, id_) for id_ in among}
+    scenes = {id_: scene_of(ctx, id_) for id_ in among}
     homes = [{id_ for id_ in among if _is_on(end, scenes[id_])} for end in ends]
     for end, home in zip(ends, homes, strict=True):
         if not home and end.form in BY_NAME and not future:
@@ -165,18 +169,18 @@ def _question(
 
 
 async def judge_trace(
-    cluster: Cluster, source: Endpoint, target: Endpoint | None, ip: str, port: int, *, udp: bool = False
+    ctx: PolicyContext, source: Endpoint, target: Endpoint | None, ip: str, port: int, *, udp: bool = False
 ) -> Judgement | None:
     """Judge the flow that `meshctl trace` probes, which is a ping if ``port`` is 0.
 
     Returns None if the source's network has no isolation, or if the target is a service without backends.
     """
-    if not cluster.part(Policies).of(source.network).isolations:
+    if not ctx.policies.of(source.network).isolations:
         return None
-    scene = scene_of(cluster, source.network, None if target is None else [target])
+    scene = scene_of(ctx, source.network, None if target is None else [target])
     with contextlib.suppress(Unavailable):  # the trace itself reports a host that does not answer
         scene = scene._replace(
-            resolved=await _resolved(cluster, source.network, [source], parse_selector(ip))
+            resolved=await _resolved(ctx.cluster, ctx.policies, source.network, [source], parse_selector(ip))
         )
     called = scene.parties(parse_selector(ip))
     if any(each.imagined for each in called):
@@ -185,15 +189,15 @@ async def judge_trace(
     caller = Party(source.name, endpoint_peer(source, own))
     ports = Ports(UDP if udp else TCP, port, port) if port else Ports(ICMP)
     outcomes = [outcome for each in called for outcome in scene.outcomes(caller, each, ports)]
-    return _judgement(cluster, source.network, scene, outcomes, (None, None), ports)
+    return _judgement(ctx.cluster, source.network, scene, outcomes, (None, None), ports)
 
 
-def notes_on(cluster: Cluster, entries: Sequence[Entry]) -> list[str]:
+def notes_on(cluster: Cluster, policies: Policies, entries: Sequence[Entry]) -> list[str]:
     """Return a note for each selector in the rule or the isolations of one command that matches nothing."""
     first, network = entries[0], entries[0].network
     if network not in cluster.networks:
         return []
-    shown, services = cluster.networks.shown(network) or "", cluster.part(Policies).of(network).services
+    shown, services = cluster.networks.shown(network) or "", policies.of(network).services
     endpoints = [cluster.endpoints[id_] for id_ in cluster.endpoints.on(network)]
     if isinstance(first, Rule):
         ends = [*map(parse_selector, (first.source, first.destination))]

@@ -33,6 +33,7 @@ from meshd.runtime.cluster import Cluster
 from meshd.runtime.clusterlock import ClusterLock
 from meshd.runtime.tables import Tables
 from meshd.services import manage, spec
+from meshd.services.context import ServiceContext
 from meshd.services.table import ServiceTable, service_id
 from meshd.state import edits
 from meshd.state.networks.lan import asked_options
@@ -52,16 +53,16 @@ SYNCS_AT_ONCE = 8
 TWINS = AlarmKind("twin-networks", check="networks", conflict=True)
 
 
-def warnings(cluster: Cluster) -> list[str]:
+def warnings(cluster: Cluster, service_table: ServiceTable, policies: Policies) -> list[str]:
     """Describe the networks that have lost their name, for `apply` and `export`, which do not cover them."""
     return [
         f"{cluster.networks.shown(pair.twin)} is left out: "
-        + _alarm(cluster, pair, obstacle(cluster, pair)).text
+        + _alarm(cluster, pair, obstacle(cluster, service_table, policies, pair)).text
         for pair in twins.pairs(cluster)
     ]
 
 
-def obstacle(cluster: Cluster, pair: Pair) -> str:
+def obstacle(cluster: Cluster, service_table: ServiceTable, policies: Policies, pair: Pair) -> str:
     """Return why a twin cannot be merged into its keeper, or "" if it can."""
     twin, keeper = (cluster.networks[id_] for id_ in pair)
     if any(cluster.store.get(Kind.LOCAL_NETWORK, id_) for id_ in pair):
@@ -74,12 +75,12 @@ def obstacle(cluster: Cluster, pair: Pair) -> str:
         return f"it is {setting}, and {keeper.name} is not"
     if _may_have_stopped_containers(cluster, pair):
         return "it has other subnets, which stopped containers may still need"
-    policy, table = cluster.part(Policies).of(pair.twin), cluster.part(ServiceTable)
+    policy = policies.of(pair.twin)
     try:
         if policy.isolations or policy.rules:
             requests.check_enforceable(keeper)
-        for service in _operators(table.on(pair.twin).values()):
-            settings, other = spec.settings_of(service), table.named(pair.keeper, service.name)
+        for service in _operators(service_table.on(pair.twin).values()):
+            settings, other = spec.settings_of(service), service_table.named(pair.keeper, service.name)
             spec.check_network(keeper, settings)
             if other is not None and spec.settings_of(other) != settings:
                 return f"both have a service {service.name}, with different settings"
@@ -163,7 +164,18 @@ class _Failure(NamedTuple):
 class Merger:
     """Merges and reports twins. There is one per daemon."""
 
-    def __init__(self, cluster: Cluster) -> None:
+    def __init__(
+        self,
+        cluster: Cluster,
+        service_ctx: ServiceContext,
+        cluster_lock: ClusterLock,
+        policies: Policies,
+        editor: Editor,
+    ) -> None:
+        self._cluster_lock = cluster_lock
+        self._editor = editor
+        self._policies = policies
+        self._service_ctx = service_ctx
         self._cluster = cluster
         self._rounds: dict[NetworkId, int] = {}  # for each twin, the number of rounds since it appeared
         self._failures: dict[NetworkId, _Failure] = {}
@@ -197,7 +209,7 @@ class Merger:
         cluster = self._cluster
         self._late = self._late and bool(_merged(cluster))
         self._pause -= 1
-        if self._pause <= 0 and cluster.part(ClusterLock).arbiter() == cluster.me:
+        if self._pause <= 0 and self._cluster_lock.arbiter() == cluster.me:
             if cluster.allocation_stopped or not await self._work():
                 self._pause = RETRY_ROUNDS
         elif self._pause <= 0:
@@ -207,17 +219,22 @@ class Merger:
     async def _work(self) -> bool:
         """Merge twins and copy late records. Return False if late records remain to be copied."""
         cluster = self._cluster
-        ready = [pair for pair in twins.pairs(cluster) if self._due(pair) and not obstacle(cluster, pair)]
+        ready = [
+            pair
+            for pair in twins.pairs(cluster)
+            if self._due(pair)
+            and not obstacle(cluster, self._service_ctx.service_table, self._policies, pair)
+        ]
         synced = await _sync(cluster, {host for pair in ready for host in twins.owners(cluster, pair.twin)})
         for pair in ready:
             try:
-                await _merge(cluster, pair, synced)
+                await _merge(cluster, self._service_ctx, self._policies, self._editor, pair, synced)
             except MeshdError as error:
                 self._back_off(pair.twin, error.cause)
         late, self._late = self._late, False
         for pair in {*_late_records(cluster)} if late else ():
             try:
-                await _copy(cluster, pair)
+                await _copy(cluster, self._service_ctx, self._editor, pair)
             except MeshdError as error:
                 self._late = True
                 log.warning("a merged network's records were not copied", error=error.what, seldom=True)
@@ -237,7 +254,7 @@ class Merger:
         for twin in before.keys() - self._rounds.keys():
             cluster.alarms.clear(TWINS, text_id(twin))
         for pair in found:
-            why = obstacle(cluster, pair)
+            why = obstacle(cluster, self._service_ctx.service_table, self._policies, pair)
             if why or self._rounds[pair.twin] > PATIENT_ROUNDS:
                 failure = self._failures.get(pair.twin, _Failure())
                 cluster.alarms.report(_alarm(cluster, pair, why or failure.why))
@@ -259,11 +276,20 @@ async def _sync(cluster: Cluster, hosts: set[HostId]) -> set[HostId]:
     return synced
 
 
-async def _merge(cluster: Cluster, pair: Pair, synced: set[HostId]) -> None:
+async def _merge(
+    cluster: Cluster,
+    service_ctx: ServiceContext,
+    policies: Policies,
+    editor: Editor,
+    pair: Pair,
+    synced: set[HostId],
+) -> None:
     """Merge a twin, unless that has become impossible. Raises MeshdError, and can then be repeated."""
 
     def possible() -> bool:
-        return pair in twins.pairs(cluster) and not obstacle(cluster, pair)
+        return pair in twins.pairs(cluster) and not obstacle(
+            cluster, service_ctx.service_table, policies, pair
+        )
 
     if not possible():
         return
@@ -275,19 +301,24 @@ async def _merge(cluster: Cluster, pair: Pair, synced: set[HostId]) -> None:
     if not possible():
         return
     if labels := {key: value for key, value in twin.labels.items() if key not in keeper.labels}:
-        await update_network(cluster, text_id(pair.keeper), NetworkUpdate(labels=labels))
-    await _copy(cluster, pair)
+        await update_network(
+            cluster,
+            service_ctx.address_ctx.grant_requests,
+            text_id(pair.keeper),
+            NetworkUpdate(labels=labels),
+        )
+    await _copy(cluster, service_ctx, editor, pair)
     if possible():
         await remove_network(cluster, text_id(pair.twin), into=pair.keeper)
 
 
-async def _copy(cluster: Cluster, pair: Pair) -> None:
+async def _copy(cluster: Cluster, service_ctx: ServiceContext, editor: Editor, pair: Pair) -> None:
     """Give the keeper the twin's policy and services, without allowing more at any moment than in the end.
 
     A rule that names a service would allow all ports while the service is missing, and a published service
     must not precede the isolations.
     """
-    async with cluster.part(Editor).lock:
+    async with editor.lock:
         rollout, services = Rollout(cluster), _missing_services(cluster, pair)
         names = {service.name for service in services}
 
@@ -299,7 +330,7 @@ async def _copy(cluster: Cluster, pair: Pair) -> None:
         )
         await rollout.commit(_copies(cluster, pair, Kind.ISOLATION))
         for service in services:
-            await rollout.confirm([await manage.copy(cluster, service, pair.keeper)])
+            await rollout.confirm([await manage.copy(service_ctx, service, pair.keeper)])
         await rollout.commit(_copies(cluster, pair, Kind.RULE))
 
 

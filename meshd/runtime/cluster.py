@@ -8,8 +8,9 @@ the lookup tables (tables.py), the journal and the reconciler, and it calls the 
 import hashlib
 import time
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from functools import partial
 from pathlib import Path
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple, TypeVar, TypeVarTuple
 
 import msgspec
 import structlog
@@ -47,7 +48,6 @@ from meshd.node import (
 )
 from meshd.plan import tunnel
 from meshd.plan.host.forwarding import Forwarding
-from meshd.plan.served import Served
 from meshd.plan.view import View
 from meshd.runtime import running
 from meshd.runtime.alarms import Alarms
@@ -69,6 +69,7 @@ from meshd.wire.codec import decode_item, encode_item
 log = structlog.get_logger()
 
 T = TypeVar("T")
+Args = TypeVarTuple("Args")
 
 
 class Drivers(NamedTuple):
@@ -138,7 +139,6 @@ class Cluster(Tables):
         self._keeps_tunnel = False
         self.held: dict[EndpointId, Item] = {}
         """The records of running endpoints that only the lookup tables still have (running.py)."""
-        self.served = Served()  # the addresses and networks of load-balanced services
         self.bridge_netfilter = brnetfilter.is_loaded()
         self.left = trio.Event()
         self.gossip, self.streams, self.reconciler, self.wireguard = connect(self)
@@ -188,16 +188,21 @@ class Cluster(Tables):
         """
         return self.alarms.allocation_stopped
 
-    def background(self, job: Callable[..., Awaitable[object]], *args: object) -> None:
+    def background(self, job: Callable[[*Args], Awaitable[object]], *args: *Args) -> None:
         """Run a job in the background. A MeshdError from it is logged and does not stop the daemon."""
 
         async def guarded() -> None:
             try:
                 await job(*args)
             except MeshdError as error:
-                log.warning("background task failed", task=job.__name__, error=error.what, seldom=True)
+                name = (job.func if isinstance(job, partial) else job).__name__
+                log.warning("background task failed", task=name, error=error.what, seldom=True)
 
         self.spawn(guarded)
+
+    def in_background(self, job: Callable[[*Args], Awaitable[object]]) -> Callable[[*Args], None]:
+        """Return an event handler that passes its arguments to ``job``, and runs it in the background."""
+        return lambda *args: self.background(job, *args)
 
     def now(self) -> float:
         """Monotonic seconds."""
@@ -209,7 +214,7 @@ class Cluster(Tables):
 
     def view(self) -> View:
         """Return the cluster state as the reconciler reads it. The view's mappings are live, not copies."""
-        return View(
+        view = View(
             me=self.me,
             cluster=self.mark,
             networks=self.networks,
@@ -223,10 +228,15 @@ class Cluster(Tables):
             enable_forwarding=self.settings.firewall.enable_forwarding,
             bridges=self.bridges,
             kept=self.kept,
-            services=self.served.services,
-            served=self.served.networks,
             bridge_netfilter=self.bridge_netfilter,
         )
+        for extend in self.hooks.extend_view:
+            view = extend(view)
+        return view
+
+    def deletions_allowed(self) -> bool:
+        """Return whether the reconciler may delete the kernel objects that no record accounts for."""
+        return self.node.in_sync(self.now()) and not any(blocks() for blocks in self.hooks.blocks_deletions)
 
     def check_bridge_netfilter(self) -> None:
         """Reprogram the kernel if br_netfilter was loaded or unloaded. Call periodically."""
@@ -235,8 +245,8 @@ class Cluster(Tables):
             self.reprogram(None)
 
     def networks_in_use(self) -> set[NetworkId]:
-        """Return the networks on which this host has an endpoint or publishes a service."""
-        return {*self.endpoints.networks_of(self.me), *self.served.published()}
+        """Return the networks on which this host has an endpoint, or which a feature needs here."""
+        return {*self.endpoints.networks_of(self.me)}.union(*(each() for each in self.hooks.networks_in_use))
 
     def tunnel(self, coming: Iterable[NetworkId] = ()) -> tunnel.Tunnel | None:
         """Return the desired state of the WireGuard tunnel, or None if no encrypted network is in use here.
@@ -361,7 +371,7 @@ class Cluster(Tables):
                 self.streams.drop()
         self.hooks.on_event(event)
 
-    def spawn(self, function: Callable[..., Awaitable[None]], *args: object) -> None:
+    def spawn(self, function: Callable[[*Args], Awaitable[None]], *args: *Args) -> None:
         """Start a task in the daemon's nursery. An exception from it stops the daemon."""
         if self._nursery is not None:
             self._nursery.start_soon(function, *args)

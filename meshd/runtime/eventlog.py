@@ -236,7 +236,6 @@ def hooks(events: EventLog) -> Hooks:
 
     reported = (Kind.FORGOTTEN, Kind.NETWORK, Kind.LOCAL_NETWORK, Kind.ENDPOINT, Kind.LOCAL_ENDPOINT)
     return Hooks(
-        parts=[events],
         # An ``index`` hook also runs at start-up, so conflicts among stored grants are reported too.
         index={Kind.GRANT: grant_stored},
         on_record=dict.fromkeys(reported, events.changed),

@@ -7,9 +7,10 @@ from typing import Any, NamedTuple, TypeVar, cast
 
 import msgspec
 
-from meshd.model import HostId
+from meshd.model import HostId, NetworkId
 from meshd.node import Received
 from meshd.plan.rulesets import Ruleset
+from meshd.plan.view import View
 from meshd.runtime.query import Handler
 from meshd.state.store import Change
 
@@ -79,6 +80,12 @@ class Hooks:
     """Periodic jobs, which run in this order."""
     rulesets: Sequence[Ruleset] = ()
     """The feature's nftables tables, which the reconciler keeps in the kernel."""
+    extend_view: Sequence[Callable[[View], View]] = ()
+    """Functions that add the feature's objects to the state from which the reconciler plans."""
+    networks_in_use: Sequence[Callable[[], Iterable[NetworkId]]] = ()
+    """Functions that name networks which this host needs even without an endpoint on them."""
+    blocks_deletions: Sequence[Callable[[], bool]] = ()
+    """While one of these functions returns True, the reconciler deletes no kernel objects."""
     checks: Sequence[Callable[[], Iterable[Finding]]] = ()
     """Checks that `meshctl doctor` runs. An alarm needs no check, because doctor lists all active alarms."""
     queries: Sequence[Handler] = ()
@@ -97,6 +104,9 @@ class Registry:
         self.tasks: list[Callable[[], Awaitable[None]]] = []
         self.on_leave: list[Callable[[], Awaitable[None]]] = []
         self.jobs: list[Job] = []
+        self.extend_view: list[Callable[[View], View]] = []
+        self.networks_in_use: list[Callable[[], Iterable[NetworkId]]] = []
+        self.blocks_deletions: list[Callable[[], bool]] = []
         self.checks: list[Callable[[], Iterable[Finding]]] = []
         self.queries: dict[str, Handler] = {}
 
@@ -110,6 +120,9 @@ class Registry:
         self.tasks += hooks.tasks
         self.on_leave += hooks.on_leave
         self.jobs += hooks.jobs
+        self.extend_view += hooks.extend_view
+        self.networks_in_use += hooks.networks_in_use
+        self.blocks_deletions += hooks.blocks_deletions
         self.checks += hooks.checks
         self.queries |= {handler.query.name: handler for handler in hooks.queries}
 

@@ -1,30 +1,40 @@
 """The API's routes that drain an endpoint, and that list its connections and services."""
 
 from meshd.endpoints.detach import find
+from meshd.endpoints.propagation import Propagation
 from meshd.http.route import Call, Route
+from meshd.runtime.cluster import Cluster
 from meshd.services import drain
+from meshd.services.dataplane import DataPlane
 from meshd.services.table import ServiceTable
 
 
-async def _drain_endpoint(call: Call) -> drain.Drained:
+async def _drain_endpoint(
+    cluster: Cluster, propagation: Propagation, data_plane: DataPlane, call: Call
+) -> drain.Drained:
     """Stop sending new connections to an endpoint of any host."""
-    return await drain.set_draining(call.cluster, find(call.cluster, call.part), draining=True)
+    return await drain.set_draining(
+        cluster, propagation, data_plane, find(cluster, call.path_value), draining=True
+    )
 
 
-async def _undrain_endpoint(call: Call) -> drain.Drained:
+async def _undrain_endpoint(
+    cluster: Cluster, propagation: Propagation, data_plane: DataPlane, call: Call
+) -> drain.Drained:
     """Let a drained endpoint receive new connections again."""
-    return await drain.set_draining(call.cluster, find(call.cluster, call.part), draining=False)
+    return await drain.set_draining(
+        cluster, propagation, data_plane, find(cluster, call.path_value), draining=False
+    )
 
 
-async def _count_connections(call: Call) -> drain.Connections:
+async def _count_connections(cluster: Cluster, service_table: ServiceTable, call: Call) -> drain.Connections:
     """Count the open TCP connections that reach an endpoint through a service or a published port."""
-    return await drain.connections(call.cluster, find(call.cluster, call.part))
+    return await drain.connections(cluster, service_table, find(cluster, call.path_value))
 
 
-async def _list_services_of_endpoint(call: Call) -> list[str]:
+async def _list_services_of_endpoint(cluster: Cluster, service_table: ServiceTable, call: Call) -> list[str]:
     """List the names of the services that have this endpoint as a backend."""
-    table = call.cluster.part(ServiceTable)
-    return sorted(table[id_].name for id_ in table.selecting(find(call.cluster, call.part)))
+    return sorted(service_table[id_].name for id_ in service_table.selecting(find(cluster, call.path_value)))
 
 
 ROUTES = (

@@ -11,7 +11,7 @@ from meshd.alarms import AlarmKind
 from meshd.errors import KernelError
 from meshd.plan import names
 from meshd.plan.changes.stale_flows import FlowChanges
-from meshd.plan.served import Claim
+from meshd.plan.served import Claim, Served
 from meshd.runtime.cluster import Cluster
 from meshd.services import flows, hostports, resets
 from meshd.services.balancer import Balancer
@@ -27,10 +27,11 @@ REFRESHED_AT_ONCE = 200  # services recomputed before yielding to the event loop
 class DataPlane:
     """Programs this host's services. There is one per daemon."""
 
-    def __init__(self, cluster: Cluster, table: ServiceTable) -> None:
+    def __init__(self, cluster: Cluster, served: Served, table: ServiceTable) -> None:
+        self._served = served
         self._cluster = cluster
         self._table = table
-        self.balancer = Balancer(cluster.me, table, cluster.served, cluster.networks, cluster.endpoints)
+        self.balancer = Balancer(cluster.me, table, served, cluster.networks, cluster.endpoints)
         self._refused = resets.Refused(self.balancer.rules)
         self._running = False
         self._dirty: dict[ServiceId, None] = {}
@@ -58,7 +59,7 @@ class DataPlane:
         self.balancer.set_hosts(self._cluster.hosts)
 
     def _refresh(self, id_: ServiceId) -> None:
-        served, balancer = self._cluster.served, self.balancer
+        served, balancer = self._served, self.balancer
         before, service = served.services.get(id_), self._table.get(id_)
         known = service or before
         if known is None or before is service:
@@ -138,7 +139,7 @@ class DataPlane:
     async def _route_internal_networks(self) -> None:
         cluster = self._cluster
         internal = {id_ for id_, network in cluster.networks.items() if network.internal}
-        wanted = {names.bridge(id_) for id_ in internal & cluster.served.networks.keys()}
+        wanted = {names.bridge(id_) for id_ in internal & self._served.networks.keys()}
         ours = {*map(names.bridge, internal), *self._ruled}
         if ours and (wanted != self._ruled or self._rules_due):
             await cluster.reconciler.in_kernel_thread(cluster.kernel.route_within, wanted, ours)
@@ -157,7 +158,7 @@ class DataPlane:
 
     async def _check_ports(self) -> None:
         """Start forwarding the published ports that are free on this host, and report the others."""
-        served, claims = self._cluster.served, [*self.balancer.publishing.closed]
+        served, claims = self._served, [*self.balancer.publishing.closed]
         users = await hostports.PortUsers.read(self._cluster)
         holders = {
             claim: users.holders(claim.ports, map(family, served.services[claim.service].ips))
@@ -170,7 +171,7 @@ class DataPlane:
 
     def _report(self, holders: dict[Claim, dict[int, str]]) -> None:
         """Update the alarms for published ports that another program, endpoint or service also uses."""
-        cluster, publishing, services = self._cluster, self.balancer.publishing, self._cluster.served.services
+        cluster, publishing, services = self._cluster, self.balancer.publishing, self._served.services
         here, alarms = cluster.host_name(cluster.me), {}
         for claim, taken in holders.items():
             ports, name, winners = claim.ports, services[claim.service].name, publishing.winners(claim)
@@ -219,7 +220,7 @@ class DataPlane:
         ending.detached = gone
         if ips := ending.ips():
             found = await reconciler.in_kernel_thread(kernel.redirected_tcp, ips)
-            service_ips = {ip for each in self._cluster.served.services.values() for ip in each.ips}
+            service_ips = {ip for each in self._served.services.values() for ip in each.ips}
             if ended := [each for each in found if ending.ends(each, service_ips)]:
                 self._refused.add(ended, self._cluster.now())
                 await reconciler.settled()

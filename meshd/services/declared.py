@@ -17,8 +17,8 @@ from meshd.alarms import Alarm, AlarmKind
 from meshd.errors import BadRequest, Conflict, MeshdError
 from meshd.model import Endpoint, Service, text_first, text_id
 from meshd.plan import portranges
-from meshd.runtime.cluster import Cluster
 from meshd.services import labelspec, manage, records, spec
+from meshd.services.context import ServiceContext
 from meshd.services.declarations import Declarations, is_running, owner_of
 from meshd.services.labelspec import LABEL
 from meshd.services.records import Source
@@ -37,8 +37,9 @@ RETRYING = "remove the cause (meshd keeps trying), or correct the label and recr
 class Declared:
     """Creates, updates and removes declared services, and reports labels that are not in effect."""
 
-    def __init__(self, cluster: Cluster, table: ServiceTable, declarations: Declarations) -> None:
-        self._cluster, self._table, self._declarations = cluster, table, declarations
+    def __init__(self, ctx: ServiceContext, table: ServiceTable, declarations: Declarations) -> None:
+        self._ctx = ctx
+        self._cluster, self._table, self._declarations = ctx.cluster, table, declarations
         self._problems: dict[ServiceId, tuple[str, Alarm]] = {}  # with each service's NETWORK/NAME
         self._again: set[ServiceId] = set()  # services to review next time, even if nothing changes
         self._lock = trio.Lock()
@@ -153,15 +154,21 @@ class Declared:
         if service is None:
             await self._free_ports(settings, owner)
             request = ServiceRequest(text_id(newest.network), name, **settings._asdict())
-            await manage.create(cluster, request, source)
+            await manage.create(self._ctx, request, source)
         elif (current := labelspec.text_of(service)) in wanted:
             is_marked = service.label == current and service.owner in map(owner_of, declarers)
             if not is_marked and (agreed if service.label else self._adoptable(id_)):
-                await manage.apply_label(cluster, service, spec.settings_of(service), Source(current, owner))
+                await manage.apply_label(
+                    cluster,
+                    self._ctx.service_table,
+                    service,
+                    spec.settings_of(service),
+                    Source(current, owner),
+                )
         elif agreed and not self._held(id_):
             await self._free_ports(settings, owner)
             try:
-                await manage.apply_label(cluster, service, settings, source)
+                await manage.apply_label(cluster, self._ctx.service_table, service, settings, source)
             except Conflict:
                 # A new host port is in use. Close the dropped ones anyway: another label may wait for them.
                 await self._narrow(service, settings)
@@ -183,7 +190,7 @@ class Declared:
         """
         if self._any_local(self._declarations.unlabelled(id_)) and not self._held(id_):
             try:
-                await manage.remove(self._cluster, text_id(id_))
+                await manage.remove(self._ctx, text_id(id_))
             except MeshdError:  # meanwhile, the alarm no-backends reports the service
                 return False
         return True
@@ -207,7 +214,7 @@ class Declared:
         """Close the published ports and host names that ``allowed`` lacks. This is no change by hand."""
         if (settings := _narrowed(spec.settings_of(service), allowed)) != spec.settings_of(service):
             source = records.source_of(service)._replace(label=labelspec.text(service.name, settings))
-            await manage.apply_label(self._cluster, service, settings, source)
+            await manage.apply_label(self._cluster, self._ctx.service_table, service, settings, source)
 
 
 def _narrowed(settings: Settings, *others: Settings) -> Settings:

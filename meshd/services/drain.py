@@ -60,26 +60,32 @@ DRAIN = Query("drain", _Question, Drained, timeout_s=20.0)  # the answer waits f
 CONNECTIONS = Query("connections", _Question, int, timeout_s=3.0)
 
 
-async def set_draining(cluster: Cluster, id_: EndpointId, *, draining: bool) -> Drained:
+async def set_draining(
+    cluster: Cluster, propagation: Propagation, data_plane: DataPlane, id_: EndpointId, *, draining: bool
+) -> Drained:
     """Drain or undrain an endpoint of any host. Raises NotFound, Conflict, Unavailable."""
     endpoint = _endpoint(cluster, id_)
     if endpoint.host == cluster.me:
-        return await _set_here(cluster, id_, draining)
+        return await _set_here(cluster, propagation, data_plane, id_, draining)
     owner = [cluster.members[endpoint.host]] if endpoint.host in cluster.members else []
     capabilities.require("health", owner, (), f"{'drain' if draining else 'undrain'} {endpoint.name}")
     return await queries.ask(cluster, endpoint.host, DRAIN, _Question(id_, draining))
 
 
-async def answer_drain(cluster: Cluster, asked: _Question) -> Drained:
+async def answer_drain(
+    cluster: Cluster, propagation: Propagation, data_plane: DataPlane, asked: _Question
+) -> Drained:
     """Drain or undrain a local endpoint at another host's request."""
-    return await _set_here(cluster, asked.endpoint, asked.draining)
+    return await _set_here(cluster, propagation, data_plane, asked.endpoint, asked.draining)
 
 
-async def _set_here(cluster: Cluster, id_: EndpointId, draining: bool) -> Drained:
+async def _set_here(
+    cluster: Cluster, propagation: Propagation, data_plane: DataPlane, id_: EndpointId, draining: bool
+) -> Drained:
     await amend.update(cluster, id_, partial(_changed, draining))
     name = _endpoint(cluster, id_).name
-    await cluster.part(DataPlane).settled()
-    silent = await cluster.part(Propagation).wait(id_, CONFIRMED_WITHIN_S) if id_ in cluster.endpoints else []
+    await data_plane.settled()
+    silent = await propagation.wait(id_, CONFIRMED_WITHIN_S) if id_ in cluster.endpoints else []
     return Drained(
         text_id(id_), name, cluster.host_name(cluster.me), draining, [*map(cluster.host_name, silent)]
     )
@@ -95,10 +101,10 @@ def _changed(draining: bool, endpoint: Endpoint) -> Endpoint:
     return msgspec.structs.replace(endpoint, draining=draining, health="" if survived else endpoint.health)
 
 
-async def connections(cluster: Cluster, id_: EndpointId) -> Connections:
+async def connections(cluster: Cluster, service_table: ServiceTable, id_: EndpointId) -> Connections:
     """Count an endpoint's connections, by asking each live host that may forward some. Raises NotFound."""
-    endpoint, table, hosts = _endpoint(cluster, id_), cluster.part(ServiceTable), {*cluster.alive()}
-    published = any(table[each].published for each in table.selecting(id_))
+    endpoint, hosts = _endpoint(cluster, id_), {*cluster.alive()}
+    published = any(service_table[each].published for each in service_table.selecting(id_))
     # Ask only the hosts on the endpoint's network, unless it is a backend of a cluster-wide service with a
     # published port. Such a service accepts connections on every host.
     if not published or cluster.store.get(Kind.ENDPOINT, id_) is None:
@@ -107,13 +113,13 @@ async def connections(cluster: Cluster, id_: EndpointId) -> Connections:
     return Connections(sum(counts.values()), sorted(map(cluster.host_name, errors)))
 
 
-async def answer_connections(cluster: Cluster, asked: _Question) -> int:
+async def answer_connections(cluster: Cluster, data_plane: DataPlane, asked: _Question) -> int:
     """Count the open connections that this host's DNAT has directed to an endpoint."""
     endpoint = _endpoint(cluster, asked.endpoint)
     if asked.draining and not endpoint.draining:
         raise Unavailable(f"it does not know yet that {endpoint.name} is draining")
     # Let the drain reach the kernel first. Otherwise a new connection could start after a count of zero.
-    await cluster.part(DataPlane).settled()
+    await data_plane.settled()
     return await cluster.reconciler.in_kernel_thread(_count, frozenset(endpoint.ips))
 
 

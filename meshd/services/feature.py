@@ -4,18 +4,21 @@ from collections.abc import Iterator, Sequence
 from functools import partial
 from typing import ClassVar, cast
 
+from msgspec.structs import replace
+
+from meshd.addresses.context import AddressContext
 from meshd.dns.server import Resolver
 from meshd.endpoints.propagation import Propagation
 from meshd.feature import Feature, Metric
 from meshd.model import Endpoint, HostId, Kind, Rank, Service
 from meshd.monitor.prober import Prober
-from meshd.networks.grant_requests import GrantRequests
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.clusterlock import ClusterLock
 from meshd.runtime.hooks import Hooks, Job
 from meshd.runtime.reports import PortsChanged
 from meshd.services import backend_routes, drain, health, hostports, manage, pins, records
 from meshd.services.checker import Checker
+from meshd.services.context import ServiceContext
 from meshd.services.dataplane import DataPlane
 from meshd.services.declarations import Declarations
 from meshd.services.declared import Declared
@@ -41,7 +44,7 @@ class ServicesFeature(Feature):
     def __init__(
         self,
         cluster: Cluster,
-        grant_requests: GrantRequests,
+        address_ctx: AddressContext,
         cluster_lock: ClusterLock,
         resolver: Resolver,
         propagation: Propagation,
@@ -50,14 +53,16 @@ class ServicesFeature(Feature):
         self.cluster = cluster
         self.cluster_lock = cluster_lock
         self.propagation = propagation
+        self.served = address_ctx.served
         self.service_table = table = ServiceTable(cluster.networks, cluster.endpoints)
-        self.data_plane = DataPlane(cluster, table)
+        self.data_plane = DataPlane(cluster, self.served, table)
+        self.ctx = ServiceContext(cluster, address_ctx, table, self.data_plane)
         self.checker = Checker(cluster, partial(health.checks_of, table))
         self.monitor = Monitor(cluster, table)
         self.projects = Projects(cluster, table)
         self.declarations = Declarations(table)
-        self.declared = Declared(cluster, table, self.declarations)
-        self.liveness = Liveness(cluster, table)
+        self.declared = Declared(self.ctx, table, self.declarations)
+        self.liveness = Liveness(cluster, self.served, table)
         self.link_watch = LinkWatch(cluster)
 
         def paths_changed() -> None:
@@ -83,7 +88,6 @@ class ServicesFeature(Feature):
         yield self._balancing_hooks()
         yield self._backend_hooks()
         yield Hooks(
-            parts=[self.liveness, self.link_watch],
             on_event={PortsChanged: self.link_watch.changed},
             tasks=[self.liveness.run, self.link_watch.run],
             rulesets=[self.liveness.ruleset],
@@ -103,7 +107,7 @@ class ServicesFeature(Feature):
                 table.service_changed(known.network, change.key.id, service)
 
         def index_endpoint(change: Change) -> None:
-            if not (table or cluster.served.services or plane.balancer.gone):
+            if not (table or self.served.services or plane.balancer.gone):
                 return  # most hosts have no services, and this runs for every endpoint of the cluster
             id_, before = change.key.id, cast("Endpoint | None", change.former)
             table.endpoint_changed(id_, before, cluster.endpoints.get(id_))
@@ -127,7 +131,6 @@ class ServicesFeature(Feature):
             plane.follow_hosts()
 
         return Hooks(
-            parts=[table, plane],
             index={
                 Kind.SERVICE: index_service,
                 Kind.LOCAL_SERVICE: index_service,
@@ -144,9 +147,14 @@ class ServicesFeature(Feature):
             on_leave=[plane.withdraw],
             jobs=[
                 Job(plane.recheck, every_s=RECHECK_S),
-                Job(partial(manage.tidy_local, cluster), every_s=RECHECK_S),
+                Job(partial(manage.tidy_local, self.ctx), every_s=RECHECK_S),
             ],
+            parts=[table, self.served],
             rulesets=plane.balancer.rulesets,
+            extend_view=[
+                lambda view: replace(view, services=self.served.services, served=self.served.networks)
+            ],
+            networks_in_use=[self.served.published],
             queries=[
                 hostports.QUERY.answered_by(partial(hostports.taken_here, cluster)),
                 pins.QUERY.answered_by(exchange.receive),
@@ -179,7 +187,6 @@ class ServicesFeature(Feature):
             checker.review_network(change.key.id)
 
         return Hooks(
-            parts=[checker, monitor, declarations, declared, projects],
             index={Kind.ENDPOINT: index_endpoint, Kind.LOCAL_ENDPOINT: index_endpoint},
             on_record={
                 Kind.ENDPOINT: endpoint_changed,
@@ -193,8 +200,10 @@ class ServicesFeature(Feature):
             on_leave=[ports.host_access.withdraw],
             rulesets=ports.rulesets,
             queries=[
-                drain.DRAIN.answered_by(partial(drain.answer_drain, cluster)),
-                drain.CONNECTIONS.answered_by(partial(drain.answer_connections, cluster)),
-                health.QUERY.answered_by(partial(health.answer, cluster)),
+                drain.DRAIN.answered_by(
+                    partial(drain.answer_drain, cluster, self.propagation, self.data_plane)
+                ),
+                drain.CONNECTIONS.answered_by(partial(drain.answer_connections, cluster, self.data_plane)),
+                health.QUERY.answered_by(partial(health.answer, cluster, self.service_table, self.checker)),
             ],
         )

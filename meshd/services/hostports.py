@@ -14,6 +14,7 @@ from meshd.model import HostId, text_first
 from meshd.plan import portranges, publish
 from meshd.plan.portranges import PROTOCOLS, PortRange
 from meshd.plan.publish import PortIndex, Publication
+from meshd.plan.served import Served
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.query import Query
 from meshd.state import capabilities
@@ -104,12 +105,10 @@ async def taken_here(cluster: Cluster, question: Question) -> list[Taken]:
     return found
 
 
-async def hosts_with(cluster: Cluster, address: str) -> list[HostId]:
+async def hosts_with(cluster: Cluster, served: Served, address: str) -> list[HostId]:
     """Ask which live hosts have an address. Return none unless a service publishes a port on that address."""
     where = ip_network(address)
-    published = (
-        each for one in cluster.served.services.values() for each in portranges.readable(one.published)
-    )
+    published = (each for one in served.services.values() for each in portranges.readable(one.published))
     if where.is_loopback or not any(each.where and each.where.overlaps(where) for each in published):
         return []
     question = Question([], [], (str(PortRange(1, 1, "tcp", where=where)),))

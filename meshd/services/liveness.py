@@ -20,7 +20,7 @@ from meshd.plan import names, tunnel
 from meshd.plan.elements import SetSpec
 from meshd.plan.firewall import FRAME_TYPE, link_local
 from meshd.plan.rulesets import Ruleset
-from meshd.plan.served import entry_mac
+from meshd.plan.served import Served, entry_mac
 from meshd.runtime.cluster import Cluster
 from meshd.services.table import ServiceTable
 from meshd.state.networks.encrypted import is_encrypted
@@ -76,7 +76,8 @@ class _Probed:
 class Liveness:
     """Probes the backends that are in doubt, and tells the service table which of them are silent."""
 
-    def __init__(self, cluster: Cluster, table: ServiceTable) -> None:
+    def __init__(self, cluster: Cluster, served: Served, table: ServiceTable) -> None:
+        self._served = served
         self._cluster, self._table = cluster, table
         self._probed: dict[EndpointId, _Probed] = {}
         self._round = 0
@@ -105,7 +106,7 @@ class Liveness:
     def _calls(self, network: NetworkId) -> bool:
         """Return whether this host may have connections to a network's backends."""
         cluster = self._cluster
-        return bool(cluster.served.networks.get(network) or cluster.endpoints.at(network, cluster.me))
+        return bool(self._served.networks.get(network) or cluster.endpoints.at(network, cluster.me))
 
     async def _rest(self) -> None:
         """Skip the rounds in which no backend is due, unless a service changes."""
@@ -152,7 +153,7 @@ class Liveness:
         local = (cluster.endpoints[id_] for id_ in cluster.endpoints.at(network, cluster.me))
         oldest = min(local, key=lambda each: each.created_ms, default=None)
         found = [] if oldest is None else [oldest.mac]
-        return [*found, entry_mac(cluster.me)] if cluster.served.networks.get(network) else found
+        return [*found, entry_mac(cluster.me)] if self._served.networks.get(network) else found
 
     def _send(self, backend: Endpoint, sources: list[bytes]) -> bool:
         """Probe each of a backend's addresses. Return whether a missing answer would count as silence."""

@@ -15,7 +15,7 @@ from meshd.plan.portranges import PortRange
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.tables import Tables
 from meshd.services import hostports, records, spec
-from meshd.services.dataplane import DataPlane
+from meshd.services.context import ServiceContext
 from meshd.services.records import Source
 from meshd.services.spec import ServiceRequest, ServiceUpdate, Settings
 from meshd.services.table import ServiceId, ServiceTable, service_id
@@ -38,23 +38,24 @@ class Outcome(NamedTuple):
     warnings: list[str]
 
 
-async def create(cluster: Cluster, request: ServiceRequest, source: Source = records.OPERATOR) -> Outcome:
+async def create(ctx: ServiceContext, request: ServiceRequest, source: Source = records.OPERATOR) -> Outcome:
     """Create a service, unless it exists with the same settings.
 
     Raises BadRequest, NotFound, Conflict or Unavailable, with nothing changed.
     """
+    cluster = ctx.cluster
     name, settings = spec.parse_name(request.name), spec.parse_settings(request)
-    table = cluster.part(ServiceTable)
+    table = ctx.service_table
     async with cluster.locks.services:
         network = networks.resolve(cluster, request.network)
         facts, id_ = networks.facts(network), service_id(network.id, name)
         spec.check_network(facts, settings)
         if id_ not in table:
-            _check_new(cluster, network)
+            _check_new(cluster, ctx.service_table, network)
             check_supported(cluster, network, name, settings, None)
-            warnings = await check_published(cluster, network, settings, ())
-            if await _write_new(cluster, network, name, settings, source):
-                return Outcome(id_, True, warnings + await cluster.part(DataPlane).settled())
+            warnings = await check_published(cluster, ctx.service_table, network, settings, ())
+            if await _write_new(ctx, network, name, settings, source):
+                return Outcome(id_, True, warnings + await ctx.data_plane.settled())
         if spec.settings_of(table[id_]) != settings:
             raise Conflict(
                 f"network {facts.name} already has a service {name}, with other settings",
@@ -63,23 +64,25 @@ async def create(cluster: Cluster, request: ServiceRequest, source: Source = rec
     return Outcome(id_, False, [])
 
 
-async def copy(cluster: Cluster, service: Service, network: NetworkId) -> Item:
+async def copy(ctx: ServiceContext, service: Service, network: NetworkId) -> Item:
     """Copy a service to another network, unless that has one of the same name. Return its record.
 
     The published ports are not checked, because the original has them. Raises as ``create``.
     """
+    cluster = ctx.cluster
     async with cluster.locks.services:
         item, settings = networks.by_id(cluster, network), spec.settings_of(service)
         spec.check_network(networks.facts(item), settings)
-        await _write_new(cluster, item, service.name, settings, records.source_of(service))
+        await _write_new(ctx, item, service.name, settings, records.source_of(service))
         return _record(cluster, service_id(network, service.name))
 
 
-async def update(cluster: Cluster, name: str, changes: ServiceUpdate) -> Outcome:
+async def update(ctx: ServiceContext, name: str, changes: ServiceUpdate) -> Outcome:
     """Change a service's settings. Raises BadRequest, NotFound, Conflict, Unavailable."""
+    cluster = ctx.cluster
     given = {key: value for key, value in msgspec.structs.asdict(changes).items() if value is not None}
     async with cluster.locks.services:
-        id_ = find(cluster, name)
+        id_ = find(cluster, ctx.service_table, name)
         item = _record(cluster, id_)
         service = records.body_of(item)
         settings = spec.parse_settings(spec.settings_of(service)._replace(**given))
@@ -87,59 +90,69 @@ async def update(cluster: Cluster, name: str, changes: ServiceUpdate) -> Outcome
             if cluster.may_miss_edits:
                 await cluster.commit([records.updated(item, settings, cluster.me, now_ms=cluster.wall_ms())])
             return Outcome(id_, False, [])
-        warnings = await _write_update(cluster, item, settings, None)
-    return Outcome(id_, True, warnings + await cluster.part(DataPlane).settled())
+        warnings = await _write_update(cluster, ctx.service_table, item, settings, None)
+    return Outcome(id_, True, warnings + await ctx.data_plane.settled())
 
 
-async def apply_label(cluster: Cluster, service: Service, settings: Settings, source: Source) -> None:
+async def apply_label(
+    cluster: Cluster, service_table: ServiceTable, service: Service, settings: Settings, source: Source
+) -> None:
     """Give a service a label's settings, unless its record is no longer ``service``. Raises as ``update``."""
     async with cluster.locks.services:
         item = _record(cluster, service_id(service.network, service.name))
         if item.body == service:
-            await _write_update(cluster, item, settings, source)
+            await _write_update(cluster, service_table, item, settings, source)
 
 
-async def _write_update(cluster: Cluster, item: Item, settings: Settings, source: Source | None) -> list[str]:
+async def _write_update(
+    cluster: Cluster, service_table: ServiceTable, item: Item, settings: Settings, source: Source | None
+) -> list[str]:
     """Check a service's new settings, write them, and return warnings."""
     service = records.body_of(item)
     network = networks.by_id(cluster, service.network)
     spec.check_network(networks.facts(network), settings)
     check_supported(cluster, network, service.name, settings, spec.settings_of(service))
-    warnings = await check_published(cluster, network, settings, portranges.readable(service.published))
+    warnings = await check_published(
+        cluster, service_table, network, settings, portranges.readable(service.published)
+    )
     if _record(cluster, item.id) != item:
         raise Conflict(f"another host has just changed service {service.name}", "try again")
     await cluster.commit([records.updated(item, settings, cluster.me, source, now_ms=cluster.wall_ms())])
     return warnings
 
 
-async def remove(cluster: Cluster, name: str) -> None:
+async def remove(ctx: ServiceContext, name: str) -> None:
     """Remove a service and release its address. Raises NotFound, Conflict, Unavailable (disk)."""
+    cluster = ctx.cluster
     async with cluster.locks.services:
-        item = _record(cluster, find(cluster, name))
+        item = _record(cluster, find(cluster, ctx.service_table, name))
         if item.kind == Kind.LOCAL_SERVICE:
             await cluster.commit([], forget=[item.key])
         else:
             await cluster.commit([records.removed(item, cluster.me), records.release(records.body_of(item))])
-    await cluster.part(DataPlane).settled()
+    await ctx.data_plane.settled()
 
 
-def find(cluster: Cluster, text: str) -> ServiceId:
+def find(cluster: Cluster, service_table: ServiceTable, text: str) -> ServiceId:
     """Find a service by NAME, NETWORK/NAME or id. Raises NotFound, or Conflict if the name is ambiguous."""
-    table = cluster.part(ServiceTable)
     network, slash, name = text.rpartition("/")
     try:
         among = [networks.resolve(cluster, network).id] if slash else list(cluster.networks)
     except BadRequest:  # the networks "host" and "none" have no services
         among = []
     found = (
-        [id_ for each in among if (id_ := service_id(each, name.lower())) in table] if name.isascii() else []
+        [id_ for each in among if (id_ := service_id(each, name.lower())) in service_table]
+        if name.isascii()
+        else []
     )
-    if not found and ID.fullmatch(text) and bytes.fromhex(text) in table:
+    if not found and ID.fullmatch(text) and bytes.fromhex(text) in service_table:
         found = [bytes.fromhex(text)]
     if not found:
         raise NotFound(f"there is no service {text[:140]!r}", LIST_THEM)
     if found[1:]:
-        choices = sorted(f"{cluster.networks[table[id_].network].name}/{table[id_].name}" for id_ in found)
+        choices = sorted(
+            f"{cluster.networks[service_table[id_].network].name}/{service_table[id_].name}" for id_ in found
+        )
         raise Conflict(f"several networks have a service {name}", f"write {' or '.join(choices)}")
     return found[0]
 
@@ -161,12 +174,13 @@ async def release_address(cluster: Cluster, service: Service) -> None:
         await cluster.commit([grant])
 
 
-async def tidy_local(cluster: Cluster) -> None:
+async def tidy_local(ctx: ServiceContext) -> None:
     """Delete the services of removed bridge networks, and resolve address clashes with endpoints.
 
     If an endpoint has a service's address, the service gets a new one. That can happen after a downgrade: an
     earlier version of meshd does not know that a service holds the address, and may assign it to an endpoint.
     """
+    cluster = ctx.cluster
     async with cluster.locks.services:
         for item in list(cluster.store.live(Kind.LOCAL_SERVICE)):
             service = records.body_of(item)
@@ -176,7 +190,7 @@ async def tidy_local(cluster: Cluster) -> None:
             elif any(id_ in cluster.endpoints for id_ in holders):
                 network = networks.by_id(cluster, service.network)
                 settings, source = spec.settings_of(service), records.source_of(service)
-                await _write_new(cluster, network, service.name, settings, source, replace=True)
+                await _write_new(ctx, network, service.name, settings, source, replace=True)
 
 
 def _record(tables: Tables, id_: ServiceId) -> Item:
@@ -186,11 +200,11 @@ def _record(tables: Tables, id_: ServiceId) -> Item:
     return item
 
 
-def _check_new(cluster: Cluster, network: Item) -> None:
+def _check_new(cluster: Cluster, service_table: ServiceTable, network: Item) -> None:
     facts = networks.facts(network)
     if facts.removing:
         raise Conflict(f"network {facts.name} is being removed", "choose another network")
-    if len(cluster.part(ServiceTable)) >= spec.SERVICES_MAX:
+    if len(service_table) >= spec.SERVICES_MAX:
         raise Conflict(f"there are {spec.SERVICES_MAX} services, which is the limit", "remove unused ones")
 
 
@@ -210,7 +224,11 @@ def check_supported(
 
 
 async def check_published(
-    cluster: Cluster, network: Item, settings: Settings, had: Collection[PortRange]
+    cluster: Cluster,
+    service_table: ServiceTable,
+    network: Item,
+    settings: Settings,
+    had: Collection[PortRange],
 ) -> list[str]:
     """Check that the host ports in ``settings`` are free, and return warnings. Raises Conflict.
 
@@ -220,7 +238,7 @@ async def check_published(
     added = [each for each in wanted if not any(old.covers(each) for old in had)]
     if not added:
         return []
-    for other in cluster.part(ServiceTable).values():
+    for other in service_table.values():
         for theirs, own in itertools.product(portranges.readable(other.published), added):
             if (shared := own.shared(theirs)) and theirs not in had:
                 name = f"{cluster.networks[other.network].name}/{other.name}"
@@ -236,21 +254,28 @@ async def check_published(
 
 
 async def _write_new(
-    cluster: Cluster, network: Item, name: str, settings: Settings, source: Source, *, replace: bool = False
+    ctx: ServiceContext,
+    network: Item,
+    name: str,
+    settings: Settings,
+    source: Source,
+    *,
+    replace: bool = False,
 ) -> bool:
     """Allocate an address and write a service's first record.
 
     Returns False, with nothing written, if another host's record of the service has arrived meanwhile.
     """
+    cluster = ctx.cluster
     layout, local, id_ = Layout.of(network), networks.is_local(network), service_id(network.id, name)
-    to = obtain.Recipient(cluster, network, layout, cluster.entropy(ID_BYTES))
+    to = obtain.Recipient(ctx.address_ctx, network, layout, cluster.entropy(ID_BYTES))
     if not local:
         # Reserving the address writes a grant, which needs up-to-date records.
         await peer_waits.check_fresh(cluster)
     try:
         index = await obtain.reserve(to, _highest_free(cluster, layout, network) if local else None)
         networks.by_id(cluster, network.id)
-        if id_ in cluster.part(ServiceTable) and not replace:
+        if id_ in ctx.service_table and not replace:
             return False
         grants = [] if local else [records.reservation(cluster.grants, network.id, index, cluster.me)]
         service = Service(
@@ -264,7 +289,7 @@ async def _write_new(
         cluster.usage.unreserve(to.endpoint)
     if grants and _lost(cluster, item):
         await release_address(cluster, service)
-    space.fetch_ahead(cluster, network)
+    space.fetch_ahead(cluster, ctx.address_ctx.grant_requests, network)
     return True
 
 

@@ -12,6 +12,7 @@ from meshd.networks import networks
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.clusterlock import ClusterLock
 from meshd.services import labelspec, manage
+from meshd.services.context import ServiceContext
 from meshd.services.declarations import Declarations
 from meshd.services.spec import ServiceRequest, ServiceUpdate
 from meshd.services.table import ServiceId, ServiceTable, State
@@ -64,12 +65,13 @@ class ServiceRemoved(msgspec.Struct, frozen=True, omit_defaults=True):
     warnings: list[str] = []
 
 
-def show(cluster: Cluster, id_: ServiceId, warnings: Sequence[str] = ()) -> ServiceShape:
+def show(
+    cluster: Cluster, service_table: ServiceTable, id_: ServiceId, warnings: Sequence[str] = ()
+) -> ServiceShape:
     """Describe a service. Raises NotFound."""
-    table = cluster.part(ServiceTable)
-    if id_ not in table:
+    if id_ not in service_table:
         raise NotFound("the service has been removed", manage.LIST_THEM)
-    service = table[id_]
+    service = service_table[id_]
     backends = [
         BackendShape(
             endpoint=backend.endpoint.name,
@@ -80,7 +82,7 @@ def show(cluster: Cluster, id_: ServiceId, warnings: Sequence[str] = ()) -> Serv
             reason=backend.reason,
             active=backend.active,
         )
-        for backend in table.backends(id_)
+        for backend in service_table.backends(id_)
     ]
     return ServiceShape(
         name=service.name,
@@ -102,46 +104,48 @@ def show(cluster: Cluster, id_: ServiceId, warnings: Sequence[str] = ()) -> Serv
     )
 
 
-async def _list_services(call: Call) -> list[ServiceShape]:
+async def _list_services(cluster: Cluster, service_table: ServiceTable, call: Call) -> list[ServiceShape]:
     """List the services."""
-    table, name = call.cluster.part(ServiceTable), call.request.query.get("network")
-    ids = list(table if name is None else table.on(networks.of_endpoints(call.cluster, name)))
+    name = call.request.query.get("network")
+    ids = list(service_table if name is None else service_table.on(networks.of_endpoints(cluster, name)))
     found = []
     for number, id_ in enumerate(ids, 1):
-        if id_ in table:
-            found.append(show(call.cluster, id_))
+        if id_ in service_table:
+            found.append(show(cluster, service_table, id_))
         if number % SHOWN_AT_ONCE == 0:
             await trio.lowlevel.checkpoint()
     return sorted(found, key=lambda service: (service.network, service.name))
 
 
-async def _create_service(call: Call, body: ServiceRequest) -> Made[ServiceShape]:
+async def _create_service(
+    ctx: ServiceContext, cluster_lock: ClusterLock, call: Call, body: ServiceRequest
+) -> Made[ServiceShape]:
     """Create a service.
 
     If it already exists with these settings, the status is 200. If it exists with others, it is 409."""
-    async with call.cluster.part(ClusterLock).held(f"service {body.name.lower()}"):
-        outcome = await manage.create(call.cluster, body)
-    return Made(show(call.cluster, outcome.id, outcome.warnings), outcome.changed)
+    async with cluster_lock.held(f"service {body.name.lower()}"):
+        outcome = await manage.create(ctx, body)
+    return Made(show(ctx.cluster, ctx.service_table, outcome.id, outcome.warnings), outcome.changed)
 
 
-async def _get_service(call: Call) -> ServiceShape:
+async def _get_service(cluster: Cluster, service_table: ServiceTable, call: Call) -> ServiceShape:
     """Get a service by NAME, NETWORK/NAME or id."""
-    return show(call.cluster, manage.find(call.cluster, call.part))
+    return show(cluster, service_table, manage.find(cluster, service_table, call.path_value))
 
 
-async def _update_service(call: Call, body: ServiceUpdate) -> ServiceShape:
+async def _update_service(ctx: ServiceContext, call: Call, body: ServiceUpdate) -> ServiceShape:
     """Change a service's settings."""
-    outcome = await manage.update(call.cluster, call.part, body)
-    return show(call.cluster, outcome.id, outcome.warnings)
+    outcome = await manage.update(ctx, call.path_value, body)
+    return show(ctx.cluster, ctx.service_table, outcome.id, outcome.warnings)
 
 
-async def _remove_service(call: Call) -> ServiceRemoved:
+async def _remove_service(ctx: ServiceContext, declarations: Declarations, call: Call) -> ServiceRemoved:
     """Remove a service. If running containers declare it in a label, their hosts create it again."""
-    declarers = call.cluster.part(Declarations).declarers(manage.find(call.cluster, call.part))
-    await manage.remove(call.cluster, call.part)
+    declarers = declarations.declarers(manage.find(ctx.cluster, ctx.service_table, call.path_value))
+    await manage.remove(ctx, call.path_value)
     if not declarers:
         return ServiceRemoved(removed=True)
-    warning = f"service {call.part} will be created again: container {declarers[0].name} declares it"
+    warning = f"service {call.path_value} will be created again: container {declarers[0].name} declares it"
     return ServiceRemoved(removed=True, warnings=[warning])
 
 

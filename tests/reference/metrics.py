@@ -2,7 +2,9 @@
 
 from unittest.mock import MagicMock
 
-from meshd.api import metrics
+from meshd.api.feature import ApiFeature
+from meshd.api.metrics import MetricsPage
+from meshd.features import FEATURES
 from tests.reference.markdown import code, document, table
 
 SUFFIXES = {"counter": "_total", "info": "_info"}
@@ -16,7 +18,8 @@ a [Grafana dashboard](../configs/grafana.json).
 
 def page() -> str:
     rows = []
-    for family in metrics._Collector(MagicMock()).collect():
+    features = [MagicMock(metrics=each.metrics) for each in (ApiFeature, *FEATURES)]
+    for family in MetricsPage(features).collect():
         name = family.name + SUFFIXES.get(family.type, "")
         labels = family.samples[0].labels if family.samples else family._labelnames
         rows.append((code(name), family.type, code(*labels), family.documentation))

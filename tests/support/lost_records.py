@@ -11,7 +11,6 @@ from meshd import startup
 from meshd.endpoints import adopt
 from meshd.endpoints.request import AttachRequest, Netns
 from meshd.hosts import ownaddress
-from meshd.hosts.own_record import OwnRecord
 from meshd.model import HostFacts, Item, Kind, Version, text_ip
 from meshd.networks import networks
 from meshd.node.core import ALONE_S
@@ -72,8 +71,10 @@ class Host(Server):
         async with self.started() as cluster, trio.open_nursery() as nursery:
             cluster.start(nursery)
             nursery.start_soon(cluster.disk.run, cluster.store.everything)
-            await cluster.part(OwnRecord).publish(ownaddress.host_facts(cluster, self.place.underlay))
-            await adopt.at_start(cluster)
+            await cluster.features.hosts.own_record.publish(
+                ownaddress.host_facts(cluster, self.place.underlay)
+            )
+            await adopt.at_start(cluster.features.endpoints.ctx)
             await cluster.reconciler.start()
             nursery.start_soon(cluster.reconciler.run)
             yield cluster
@@ -83,7 +84,7 @@ class Host(Server):
 async def in_sync(cluster):
     """Wait until deletions are due, keep house once, and wait for what follows."""
     await trio.sleep(ALONE_S + 5)
-    await adopt.adopt(cluster)
+    await adopt.adopt(cluster.features.endpoints.ctx)
     await trio.sleep(5)
 
 

@@ -6,13 +6,11 @@ from contextlib import asynccontextmanager
 import trio
 
 from meshd.endpoints.request import AttachRequest, Netns
-from meshd.hosts.own_record import OwnRecord
 from meshd.hosts.ringkeys import RingFile
 from meshd.model import Address, HostFacts, MemberFacts
 from meshd.networks.networks import create_network
 from meshd.plan.changes import ops
 from meshd.runtime.diskwriter import DiskWriter
-from meshd.runtime.hooks import Hooks
 from meshd.runtime.reconcile import Reconciler
 from meshd.state.networks.request import NetworkRequest
 from meshd.storage.bootcopy import replay
@@ -118,12 +116,14 @@ class Machine(FakeKernel):
             secret=SECRET, boot_id=BOOT, mark="6d6d6d6d", store=store, disk=writer, kernel=self,
             reconciler=reconciler, now=trio.current_time, entropy=os.urandom,
         )  # fmt: skip
-        cluster.hooks.add(Hooks(parts=[RingFile(str(self.state_dir), cluster.node.sealer.keyring)]))
+        cluster.features.hosts.ring_file = RingFile(str(self.state_dir), cluster.node.sealer.keyring)
         try:
             async with trio.open_nursery() as nursery:
                 cluster.start(nursery)
                 nursery.start_soon(writer.run, store.everything)
-                await cluster.part(OwnRecord).publish(HostFacts("h", bytes((192, 0, 2, 1)), 4789, 1500))
+                await cluster.features.hosts.own_record.publish(
+                    HostFacts("h", bytes((192, 0, 2, 1)), 4789, 1500)
+                )
                 await cluster.reconciler.start()
                 nursery.start_soon(cluster.reconciler.run)
                 yield cluster

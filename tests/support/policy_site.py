@@ -57,7 +57,7 @@ class PolicySite(Site):
         )
 
     async def judge(self, source, to, port="", **flags):
-        return scenes.judge(self.world.hosts[-1], source, to, port, "", **flags)
+        return scenes.judge(self.world.hosts[-1].features.policy.policy_ctx, source, to, port, "", **flags)
 
     async def apply(self, text, **flags):
         return await self.ok("POST", "apply", file(text, **flags))

@@ -11,7 +11,6 @@ import trio.testing
 
 from meshd import config, startup
 from meshd.hosts import ownaddress
-from meshd.hosts.own_record import OwnRecord
 from meshd.kernel.host.underlay import Underlay
 from meshd.model import Address, Item, Kind, MemberFacts, Version
 from meshd.runtime.watchdog import Watchdog
@@ -101,7 +100,9 @@ class Server(Machine):
         async with self.started() as cluster, trio.open_nursery() as nursery:
             cluster.start(nursery)
             nursery.start_soon(cluster.disk.run, cluster.store.everything)
-            await cluster.part(OwnRecord).publish(ownaddress.host_facts(cluster, self.place.underlay))
+            await cluster.features.hosts.own_record.publish(
+                ownaddress.host_facts(cluster, self.place.underlay)
+            )
             await cluster.reconciler.start()
             nursery.start_soon(cluster.reconciler.run)
             yield cluster

@@ -6,7 +6,6 @@ import pytest
 import trio
 import trio.testing
 
-from meshd.hosts.own_record import OwnRecord
 from meshd.hosts.ringkeys import RingFile
 from meshd.model import (
     Address,
@@ -15,7 +14,6 @@ from meshd.model import (
     Subnet,
 )
 from meshd.runtime.diskwriter import DiskWriter
-from meshd.runtime.hooks import Hooks
 from meshd.state.store import Store
 from meshd.storage.journal import Journal
 from meshd.wire.keys import Keyring, RingKey
@@ -36,11 +34,11 @@ async def cluster(tmp_path, nursery, autojump_clock):
         secret=b"secret", keyring=Keyring((RingKey(1, b"k" * 32),)), boot_id="b", mark="m", store=store, disk=disk,
         kernel=FakeKernel(set()), reconciler=FakeReconciler, now=trio.current_time, entropy=os.urandom,
     )  # fmt: skip
-    made.hooks.add(Hooks(parts=[RingFile(str(tmp_path), made.node.sealer.keyring)]))
+    made.features.hosts.ring_file = RingFile(str(tmp_path), made.node.sealer.keyring)
     made.journal = journal
     made.start(nursery)
     nursery.start_soon(disk.run, store.everything)
-    await made.part(OwnRecord).publish(FACTS)
+    await made.features.hosts.own_record.publish(FACTS)
     yield made
     nursery.cancel_scope.cancel()
 

@@ -3,6 +3,8 @@
 import trio
 
 from meshd.addresses.answers import answer_for
+from meshd.addresses.confirmations import Confirmations
+from meshd.endpoints.propagation import Propagation
 from meshd.hosts import queries
 from meshd.messages import BlockAsk
 from meshd.model import FIRST_LOCAL_KIND, Kind
@@ -53,7 +55,7 @@ class InstantAsks(GrantRequests):
         await trio.lowlevel.checkpoint()
         if host in self.of.world.down:
             raise silent
-        answer = await answer_for(other, self.of.me, request)
+        answer = await answer_for(other.features.addresses.ctx, self.of.me, request)
         if self.of.drop_answers:
             raise silent
         if answer.refusal:
@@ -85,6 +87,13 @@ class InstantAsks(GrantRequests):
             if not up or any(self.of.world.named(host).store.lookup(item.key) is None for item in items):
                 lacking.append(host)
         return lacking
+
+
+class InstantConfirmations(Confirmations):
+    """Asks the confirmers at once, without messages."""
+
+    async def settled(self, cluster, keys):
+        return await cluster.asks.confirmed(keys)
 
 
 class InstantStreams:
@@ -123,10 +132,11 @@ class InstantStreams:
         pass
 
 
-class FakeReach:
+class FakeReach(Propagation):
     """Waits for nobody and names whom it was asked to name."""
 
-    def __init__(self):
+    def __init__(self, cluster):
+        super().__init__(cluster)
         self.silent = []
         self.waited = []
 

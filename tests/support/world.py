@@ -7,27 +7,23 @@ A commit reaches all connected hosts before it returns. Tests steer the surround
 run only if ``world.nursery`` is set.
 """
 
+import contextlib
 import hashlib
 import itertools
 from collections.abc import MutableSet
 from functools import cache
 from types import SimpleNamespace
+from unittest import mock
 
 import trio
 from msgspec.structs import replace
 
 from meshd import __version__
-from meshd.addresses.confirmations import Confirmations
 from meshd.endpoints.attach import attach as attach_checked
-from meshd.endpoints.propagation import Propagation
 from meshd.endpoints.request import check
 from meshd.errors import Unavailable
-from meshd.hosts.own_record import OwnRecord
-from meshd.hosts.ownaddress import OwnAddress
 from meshd.hosts.ringkeys import RingFile
-from meshd.hosts.seeds import Seeds
 from meshd.model import FIRST_LOCAL_KIND, Address, HostFacts, Item, Kind, MemberFacts, Rank, Version
-from meshd.networks.grant_requests import GrantRequests
 from meshd.runtime.alarms import Alarms
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.events import EventBus
@@ -38,14 +34,16 @@ from meshd.wire.hostkeys import public_key
 from meshd.wire.proofs import Signer
 from tests.support.cluster import build_cluster
 from tests.support.kernel import FakeKernel, FakeReconciler
-from tests.support.transport import FakeReach, InstantAsks, InstantStreams
+from tests.support.transport import FakeReach, InstantAsks, InstantConfirmations, InstantStreams
 
 SECRET = b"s" * 32
 
 
 async def attach(cluster, request, owner="", **more):
     """Check a request and attach the endpoint, as every caller in the daemon does."""
-    return await attach_checked(cluster, (await check(request))._replace(owner=owner, **more))
+    return await attach_checked(
+        cluster.features.endpoints.ctx, (await check(request))._replace(owner=owner, **more)
+    )
 
 
 def unsigned(item):
@@ -83,27 +81,32 @@ class MemoryDisk:
         pass
 
 
-class MemoryRingFile:
+class MemoryRingFile(RingFile):
     """Replaces the RingFile, and writes nothing."""
 
     async def keep(self, cluster):
         pass
 
 
+FAKES = {
+    "meshd.features.GrantRequests": InstantAsks,
+    "meshd.addresses.feature.Confirmations": InstantConfirmations,
+    "meshd.endpoints.feature.Propagation": FakeReach,
+    "meshd.hosts.feature.RingFile": MemoryRingFile,
+}
+"""The classes that would need the network or the disk, where the features create them."""
+
+
+@contextlib.contextmanager
+def _fakes(replaced):
+    with contextlib.ExitStack() as stack:
+        for target, fake in FAKES.items():
+            stack.enter_context(mock.patch(target, replaced.get(target.rpartition(".")[2], fake)))
+        yield
+
+
 class Host(Cluster):
     """A Cluster with handles on its surroundings. Do not replace any of Cluster's logic here."""
-
-    def part(self, form):
-        """Return the fake for a part that would need the network or the disk, unless a test has replaced it."""
-        name = {
-            GrantRequests: "asks",
-            Confirmations: "holds",
-            Propagation: "reach",
-            RingFile: "ring_file",
-            OwnAddress: "own_address",
-            Seeds: "named_seeds",
-        }.get(form, "")
-        return getattr(self, name, None) or super().part(form)
 
     def wall_ms(self):
         return 1_700_000_000_000 + int(self.world.time * 1000)
@@ -188,7 +191,8 @@ def _records(number, features):
 class World:
     """The hosts host1 to hostN, which know each other, and the network and clock that they share."""
 
-    def __init__(self, hosts=1, features=SUPPORTED):
+    def __init__(self, hosts=1, features=SUPPORTED, **fakes):
+        self.fakes = fakes  # other classes for those in FAKES, by name
         self.time = 1000.0
         self.gossip = True  # whether commits reach other hosts
         self.nursery = None  # runs the hosts' background tasks; without one they are dropped
@@ -207,20 +211,20 @@ class World:
             return hashlib.blake2b(f"{name} {next(drawn)}".encode(), digest_size=size).digest()
 
         disk = MemoryDisk()
-        host = build_cluster(
-            cls=Host, me=member.id, facts=member.body, key=member.id * 2, secret=SECRET, store=store, disk=disk,
-            kernel=None, reconciler=FakeReconciler, now=lambda: self.time, entropy=entropy,
-        )  # fmt: skip
+        with _fakes(self.fakes):
+            host = build_cluster(
+                cls=Host, me=member.id, facts=member.body, key=member.id * 2, secret=SECRET, store=store,
+                disk=disk, kernel=None, reconciler=FakeReconciler, now=lambda: self.time, entropy=entropy,
+            )  # fmt: skip
         host.world, host.name, host.disk = self, name, disk
         host.kernel = FakeKernel(host.reconciler.being_made)
         host.wireguard, host.tunnel_key = SimpleNamespace(kind=lambda name: "kernel"), b"w" * 32
-        host.asks, host.reach = InstantAsks(host), FakeReach()
-        host.streams, host.ring_file = InstantStreams(host), MemoryRingFile()
-        host.holds = SimpleNamespace(settled=lambda _, grants: host.asks.confirmed(grants))
+        host.asks, host.reach = host.features.networks.grant_requests, host.features.endpoints.propagation
+        host.streams = InstantStreams(host)
         host.asked, host.drop_answers = [], False
         host.events = EventBus(lambda: 1234.5)
         host.alarms = Alarms(host.events.publish)
-        host.part(OwnRecord).facts, host.ready = record.body, True
+        host.features.hosts.own_record.facts, host.ready = record.body, True
         host.node.take_events()
         host.start(self)
         return host

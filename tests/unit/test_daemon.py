@@ -20,8 +20,6 @@ from meshd.bridges.keeper import PortKeeper
 from meshd.cni.server import Cni
 from meshd.dns.server import Resolver
 from meshd.docker.containernames import ContainerNames
-from meshd.docker.dnsproxies import DnsProxies
-from meshd.docker.requesters import Requesters
 from meshd.errors import KernelError, StateError, Unavailable
 from meshd.hosts.checksums import Offload
 from meshd.hosts.narrowpaths import NarrowPaths
@@ -36,7 +34,9 @@ from meshd.runtime.diskwriter import DiskWriter
 from meshd.runtime.gossip import Gossip
 from meshd.runtime.reconcile import Reconciler
 from meshd.runtime.streams import Streams
+from meshd.startup import Daemon
 from meshd.storage import identity
+from tests.support.cluster import with_features
 from tests.support.server import THERE, member, passes, server
 from tests.unit.steps import Steps, raising
 
@@ -96,6 +96,7 @@ class Process:
         in_this_loop = {"run": lambda main, *args: main(*args), "open_signal_receiver": self._receive}
         monkeypatch.setattr(daemon, "trio", SimpleNamespace(**vars(trio) | in_this_loop))
         monkeypatch.setattr(daemon, "notify", self._notify)
+        monkeypatch.setattr(startup, "Daemon", self._assembled)
         monkeypatch.setattr(notify, "notify", self._notify)
         monkeypatch.setenv("WATCHDOG_USEC", "30000000")
         monkeypatch.setenv("WATCHDOG_PID", str(os.getpid()))
@@ -134,6 +135,10 @@ class Process:
         steps.skip("stop ports", daemon.ports, "stop")
         steps.watch("flush", DiskWriter, "flush")
 
+    def _assembled(self, *parts):
+        self.cluster = with_features(assembled := Daemon(*parts))
+        return assembled
+
     def _receive(self, *numbers):
         self._received = numbers
         return self._signals
@@ -162,7 +167,7 @@ class Process:
             await self._ready.wait()
             await trio.testing.wait_all_tasks_blocked()
             self.start = self.steps.take()
-            yield self.steps.args["publish"][0]._cluster
+            yield self.cluster
             nursery.cancel_scope.cancel()
 
 
@@ -193,7 +198,7 @@ async def test_a_start_recovers_then_serves_then_adopts_the_kernel_and_only_then
             FORWARDING,
             ["api.sock", "cni.sock"],
         )
-        cluster.spawn(cluster.part(OwnRecord).drain, True)
+        cluster.spawn(cluster.features.hosts.own_record.drain, True)
         await trio.testing.wait_all_tasks_blocked()
         assert cluster.draining, "features may start tasks"
         args = process.steps.args
@@ -307,7 +312,7 @@ async def test_systemds_sockets_are_served_by_their_names_and_queries_wait_in_th
                 passed["dns"],
             ]
             assert {line["name"] for line in logged if "unused socket" in line["event"]} == {"other", "odd"}
-            cluster.part(Resolver).waits = True
+            cluster.features.dns.resolver.waits = True
             await process.signal(signal.SIGTERM)
             assert process.steps[-2:] == ["flush", "close kernel"]
 
@@ -338,7 +343,7 @@ async def test_a_reload_that_hangs_keeps_no_daemon_from_stopping(process, mock_c
     async def hangs(_):
         await trio.sleep_forever()
 
-    monkeypatch.setattr(daemon, "reload", hangs)
+    monkeypatch.setattr(daemon.HostsFeature, "reload", hangs)
     async with process.running():
         await process.signal(signal.SIGHUP)
         await process.signal(signal.SIGTERM)
@@ -355,10 +360,10 @@ async def test_a_host_whose_disk_is_full_starts(process, mock_clock):
 async def test_dockers_first_request_waits_for_a_helper_that_is_not_started_yet(process, server, mock_clock):
     server.configure(plugin=server.folder / "docker.sock")
     async with process.running() as cluster, trio.open_nursery() as requests:
-        requests.start_soon(cluster.part(Requesters).joining, "network", "endpoint")
+        requests.start_soon(cluster.features.docker.container_names.requesters.joining, "network", "endpoint")
         await trio.testing.wait_all_tasks_blocked()
         assert requests.child_tasks
-        cluster.part(DnsProxies).give_up()
+        cluster.features.docker.container_names.proxies.give_up()
 
 
 async def test_a_socket_for_docker_that_cannot_be_served_is_an_alarm_until_it_can(

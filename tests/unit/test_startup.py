@@ -14,12 +14,8 @@ from structlog.testing import capture_logs
 
 from meshd import __version__, startup
 from meshd.bridges.keeper import PortKeeper
-from meshd.endpoints.voided import Voided
 from meshd.errors import Expelled, StateError
 from meshd.hosts import duplicate_id
-from meshd.hosts.checksums import Offload
-from meshd.hosts.ownaddress import OwnAddress
-from meshd.hosts.ringkeys import RingFile
 from meshd.hosts.seeds import Seeds
 from meshd.hosts.views import seeds
 from meshd.kernel.firewall.openings import Edit
@@ -105,7 +101,7 @@ async def test_a_host_takes_both_ports_at_its_address_and_greets_seeds_of_that_f
         assert [sock.getsockname()[:2] for sock in sockets] == [(address, gossip_port())] * 2
         wanted, mark = server.asked
         assert (wanted.bind, len(wanted.seeds), mark) == ("card0", 2, cluster.mark)
-        assert cluster.part(Seeds).addresses == [(seed, 9)]
+        assert cluster.features.hosts.seeds.addresses == [(seed, 9)]
         cluster.node.tick(1.0)
         assert {to for _, to in cluster.node.take_datagrams()} == {(seed, 9)}
     assert [sock.fileno() for sock in sockets] == [-1, -1]
@@ -137,7 +133,7 @@ async def test_a_host_says_who_it_is_with_the_keys_of_its_identity_and_a_new_ses
             names.cluster_mark(cluster.cluster_id),
             [(THERE, gossip_port())],
         )
-        assert (cluster.part(Offload).devices, cluster.alarms) == (["offloading"], {})
+        assert (cluster.features.hosts.offload.devices, cluster.alarms) == (["offloading"], {})
         assert server.watchdog.stalled(1000) == ["gossip", "netlink"]
         assert (server.state_dir / "reserve").exists()
     async with server.started() as cluster:
@@ -334,7 +330,7 @@ async def test_a_device_without_a_record_is_deleted_only_without_any_doubt(serve
     server.plug("mhdeadbeef")
     async with server.reconciling() as cluster:
         if doubt == "void endpoint":
-            cluster.part(Voided).records[PEER] = None
+            cluster.features.endpoints.voided.records[PEER] = None
         elif doubt == "endpoint without attachment":
             cluster.endpoints[PEER] = Endpoint(PEER, cluster.me, "web", 5, (), bytes(6), "eth0")
         elif doubt == "not in sync":
@@ -347,7 +343,7 @@ async def test_what_others_do_to_the_kernel_reaches_whom_it_concerns(server, moc
     async with server.reconciling() as cluster:
         await blue_with_web(cluster)
         steps, before = Steps(monkeypatch), len(cluster.events.kept())
-        steps.skip("address", cluster.part(OwnAddress), "changed")
+        steps.skip("address", cluster.features.hosts.own_address, "changed")
         steps.skip("bridges", PortKeeper, "changed")
         server.send_event.send_nowait(KernelEvent("address", 2, "card0"))
         await passes(mock_clock, 1)
@@ -378,7 +374,7 @@ async def test_the_node_knows_the_wall_clock_and_the_operator_of_the_day_and_its
             4900,
         )
         cluster.node.sealer = SimpleNamespace(keyring=keys.Keyring((keys.RingKey(2, b"n" * 32),)))
-        await cluster.part(RingFile).keep(cluster)
+        await cluster.features.hosts.ring_file.keep(cluster)
     assert server.load().ring.primary.id == 2
 
 

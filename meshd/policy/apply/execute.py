@@ -20,27 +20,26 @@ from meshd.networks.ensure import create_once
 from meshd.networks.removal import remove_network
 from meshd.networks.update import update_network
 from meshd.plan import portranges
+from meshd.policy.apply.context import ApplyContext
 from meshd.policy.apply.order import Step, order
 from meshd.policy.apply.plan import Target
 from meshd.policy.apply.survey import Plan
 from meshd.policy.apply.tables import UNCHANGED
-from meshd.policy.editor import Editor
 from meshd.policy.propagation import RECORDS_AT_ONCE, Rollout
-from meshd.runtime.cluster import Cluster
 from meshd.services import manage
 from meshd.services.spec import PORTS_MAX, ServiceRequest, ServiceUpdate, Settings
 from meshd.services.table import service_id
 
 
-async def execute(cluster: Cluster, plan: Plan) -> list[str]:
+async def execute(apply_ctx: ApplyContext, plan: Plan) -> list[str]:
     """Make a plan's changes and return warnings. If it raises MeshdError, the plan may be half applied."""
-    run = _Run(cluster, plan.targets)
+    run = _Run(apply_ctx, plan.targets)
     try:
         await run.all()
         for name, ip in plan.dns_add:
-            await dns.add(cluster, dns.RecordRequest(name, text_ip(ip)))
+            await dns.add(apply_ctx.cluster, dns.RecordRequest(name, text_ip(ip)))
         for name, ip in plan.dns_remove:
-            await dns.remove(cluster, name, text_ip(ip))
+            await dns.remove(apply_ctx.cluster, name, text_ip(ip))
     except MeshdError as error:
         error.what = f"{error.what.replace(UNCHANGED, '')}; the file may have been applied in part"
         again = "apply the file again to finish; --dry-run shows what is left"
@@ -52,7 +51,9 @@ async def execute(cluster: Cluster, plan: Plan) -> list[str]:
 class _Run:
     """Makes one plan's changes to networks, services and policy."""
 
-    def __init__(self, cluster: Cluster, targets: Sequence[Target]) -> None:
+    def __init__(self, apply_ctx: ApplyContext, targets: Sequence[Target]) -> None:
+        self._apply_ctx = apply_ctx
+        cluster = apply_ctx.cluster
         self._cluster, self._targets = cluster, targets
         # Each network's services after the changes that have been made so far.
         self._services: dict[NetworkId, Mapping[str, Settings]] = {}
@@ -78,7 +79,7 @@ class _Run:
 
     async def _take(self, steps: Iterable[Step]) -> None:
         """Commit one step of policy changes for each network, and wait until all hosts enforce the step."""
-        editor = self._cluster.part(Editor)
+        editor = self._apply_ctx.editor
         await self.rollout.commit([
             item
             for target, step in zip(self._targets, steps, strict=True)
@@ -92,11 +93,16 @@ class _Run:
             # If the file names no subnets, use those that planning chose: the file's tests ran on them.
             subnets = tuple(subnet.cidr for subnet in target.present.network.subnets)
             request = msgspec.structs.replace(target.create, subnets=target.create.subnets or subnets)
-            await create_once(self._cluster, request, target.present.id)
+            await create_once(self._cluster, self._apply_ctx.cluster_lock, request, target.present.id)
         if target.restore is not None:
             await adopted.give_name(self._cluster, target.restore)
         for update in target.updates:
-            await update_network(self._cluster, target.present.id.hex(), update)
+            await update_network(
+                self._cluster,
+                self._apply_ctx.service_ctx.address_ctx.grant_requests,
+                target.present.id.hex(),
+                update,
+            )
 
     async def _set_services(self, wanted: Callable[[Target], Mapping[str, Settings]]) -> None:
         """Give each network exactly the services that ``wanted`` returns, and wait for all hosts."""
@@ -118,14 +124,16 @@ class _Run:
     async def _set_service(
         self, network: NetworkId, name: str, before: Settings | None, after: Settings | None
     ) -> None:
-        cluster, path = self._cluster, f"{network.hex()}/{name}"
+        path = f"{network.hex()}/{name}"
         if after is None:
-            await manage.remove(cluster, path)
+            await manage.remove(self._apply_ctx.service_ctx, path)
         elif before is None:
             request = ServiceRequest(network.hex(), name, **after._asdict())
-            self.warnings += (await manage.create(cluster, request)).warnings
+            self.warnings += (await manage.create(self._apply_ctx.service_ctx, request)).warnings
         else:
-            self.warnings += (await manage.update(cluster, path, ServiceUpdate(**after._asdict()))).warnings
+            self.warnings += (
+                await manage.update(self._apply_ctx.service_ctx, path, ServiceUpdate(**after._asdict()))
+            ).warnings
 
 
 def _narrowed(services: Mapping[str, Settings], others: Mapping[str, Settings]) -> dict[str, Settings]:

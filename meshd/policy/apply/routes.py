@@ -6,17 +6,14 @@ from typing import Annotated
 import msgspec
 import trio
 
-from meshd.dns.records import StaticNames
 from meshd.errors import Conflict, MeshdError, NotFound
 from meshd.http.route import Call, Route
 from meshd.policy import twins
 from meshd.policy.apply import document, survey
+from meshd.policy.apply.context import ApplyContext
 from meshd.policy.apply.execute import execute
 from meshd.policy.apply.export import exceeded_limits, export
 from meshd.policy.apply.plan import Difference
-from meshd.policy.editor import Editor
-from meshd.runtime.cluster import Cluster
-from meshd.runtime.clusterlock import ClusterLock
 
 WAIT_S = 300.0  # the limit on waiting for `apply` on other hosts, which is half the timeout of meshctl
 ATTEMPTS = 8
@@ -47,33 +44,33 @@ class Exported(msgspec.Struct, frozen=True):
     warnings: list[str] = []
 
 
-async def _apply_file(call: Call, body: ApplyRequest) -> Applied:
+async def _apply_file(apply_ctx: ApplyContext, call: Call, body: ApplyRequest) -> Applied:
     """Make the networks, services, DNS records and policy match a file."""
+    cluster = apply_ctx.cluster
     parsed = await trio.to_thread.run_sync(document.parse, body.name, body.content)
-    cluster = call.cluster
-    turn = nullcontext() if body.dry_run else cluster.part(ClusterLock).held("apply", WAIT_S)
-    async with turn, cluster.part(Editor).lock:
-        plan = await survey.make_plan(cluster, parsed, prune=body.prune)
+    turn = nullcontext() if body.dry_run else apply_ctx.cluster_lock.held("apply", WAIT_S)
+    async with turn, apply_ctx.editor.lock:
+        plan = await survey.make_plan(apply_ctx, parsed, prune=body.prune)
         changes = plan.differences()
-        warnings = await _carry_out(cluster, parsed, plan, prune=body.prune) if not body.dry_run else []
+        warnings = await _carry_out(apply_ctx, parsed, plan, prune=body.prune) if not body.dry_run else []
     if parsed.empty:
         warnings.append(f"{body.name} is empty")
-    warnings += twins.warnings(cluster)
+    warnings += twins.warnings(cluster, apply_ctx.policy_ctx.service_table, apply_ctx.policy_ctx.policies)
     return Applied(changes, plan.checked.passed, body.dry_run, plan.checked.warnings + warnings)
 
 
 async def _carry_out(
-    cluster: Cluster, parsed: document.Document, plan: survey.Plan, *, prune: bool
+    apply_ctx: ApplyContext, parsed: document.Document, plan: survey.Plan, *, prune: bool
 ) -> list[str]:
     """Execute a plan, and plan again if a concurrent command got in its way. Return warnings."""
     attempts = 0
     while changes := plan.differences():
         try:
-            return await execute(cluster, plan)
+            return await execute(apply_ctx, plan)
         except (Conflict, NotFound) as error:
             attempts += 1
             try:
-                plan = await survey.make_plan(cluster, parsed, prune=prune)
+                plan = await survey.make_plan(apply_ctx, parsed, prune=prune)
             except MeshdError:
                 raise error from None  # only this error says that the file was applied in part
             if attempts == ATTEMPTS or plan.differences() == changes:
@@ -81,12 +78,20 @@ async def _carry_out(
     return []
 
 
-async def _export_file(call: Call) -> Exported:
+async def _export_file(apply_ctx: ApplyContext, call: Call) -> Exported:
     """Write the networks, services, DNS records and policy as a file."""
-    async with call.cluster.part(Editor).lock:  # a running `apply` has temporary rules: don't export them
-        present, dns = [*survey.present(call.cluster)], dict(call.cluster.part(StaticNames))
+    async with apply_ctx.editor.lock:  # a running `apply` has temporary rules: don't export them
+        present, dns = [*survey.present(apply_ctx)], dict(apply_ctx.static_names)
     text = await trio.to_thread.run_sync(export, present, dns)
-    return Exported(text, [*exceeded_limits(present, text), *twins.warnings(call.cluster)])
+    return Exported(
+        text,
+        [
+            *exceeded_limits(present, text),
+            *twins.warnings(
+                apply_ctx.cluster, apply_ctx.policy_ctx.service_table, apply_ctx.policy_ctx.policies
+            ),
+        ],
+    )
 
 
 ROUTES = (

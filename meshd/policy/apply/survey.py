@@ -6,21 +6,19 @@ from typing import NamedTuple
 import msgspec
 import trio
 
-from meshd.dns.records import StaticNames
 from meshd.errors import Conflict
 from meshd.model import Item, Network, NetworkId, Version
 from meshd.networks import adopted, networks, removal, update
 from meshd.plan import portranges
 from meshd.policy import enforceable, newrules, scenes
 from meshd.policy.apply import checks, plan
+from meshd.policy.apply.context import ApplyContext
 from meshd.policy.apply.document import Document, Section
 from meshd.policy.apply.order import State, missing
 from meshd.policy.apply.plan import Difference, Present, Target
-from meshd.policy.records import Policies
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.tables import Tables
 from meshd.services import labelspec, manage, spec
-from meshd.services.declarations import Declarations
 from meshd.services.table import ServiceTable
 from meshd.state.internet import host_addresses
 from meshd.state.networks.added_subnets import plan_opening
@@ -44,13 +42,14 @@ class Plan(NamedTuple):
         return found + plan.dns_differences(self.dns_add, self.dns_remove)
 
 
-def present(cluster: Cluster) -> Iterator[Present]:
+def present(apply_ctx: ApplyContext) -> Iterator[Present]:
     """Yield a snapshot of each network. If networks share a name, yield only the one that it resolves to."""
+    cluster = apply_ctx.cluster
     for id_, network in cluster.networks.items():
         if cluster.networks.named(network.name) == id_:
-            policy = cluster.part(Policies).of(id_)
-            services = cluster.part(ServiceTable).on(id_)
-            declared = [each for key, each in services.items() if cluster.part(Declarations).is_declared(key)]
+            policy = apply_ctx.policy_ctx.policies.of(id_)
+            services = apply_ctx.policy_ctx.service_table.on(id_)
+            declared = [each for key, each in services.items() if apply_ctx.declarations.is_declared(key)]
             yield Present(
                 id_,
                 network,
@@ -62,9 +61,10 @@ def present(cluster: Cluster) -> Iterator[Present]:
             )
 
 
-async def make_plan(cluster: Cluster, document: Document, *, prune: bool) -> Plan:
+async def make_plan(apply_ctx: ApplyContext, document: Document, *, prune: bool) -> Plan:
     """Work out and validate all changes, without making any. Raises BadRequest, Conflict, Unavailable."""
-    source, there = document.source, {each.network.name: each for each in present(cluster)}
+    cluster = apply_ctx.cluster
+    source, there = document.source, {each.network.name: each for each in present(apply_ctx)}
     restored = _restore_names(cluster, document, there)
     with source.at():
         if prune and document.empty:
@@ -89,10 +89,12 @@ async def make_plan(cluster: Cluster, document: Document, *, prune: bool) -> Pla
             _claim_added(cluster, targets[name], claims)
     plan.check_published(document, targets.values())
     hosts = host_addresses(cluster.hosts.values())
-    checked = await trio.to_thread.run_sync(checks.check, document, targets, scenes.resolvers(cluster), hosts)
-    await _check_hosts(cluster, document, targets)
+    checked = await trio.to_thread.run_sync(
+        checks.check, document, targets, scenes.resolvers(cluster, apply_ctx.policy_ctx.resolver), hosts
+    )
+    await _check_hosts(cluster, apply_ctx.policy_ctx.service_table, document, targets)
     return Plan(
-        [*targets.values()], *plan.dns_changes(document.dns, cluster.part(StaticNames), prune=prune), checked
+        [*targets.values()], *plan.dns_changes(document.dns, apply_ctx.static_names, prune=prune), checked
     )
 
 
@@ -146,7 +148,9 @@ def _claim_added(cluster: Cluster, target: Target, claims: Claims) -> None:
             claims[id_] = msgspec.structs.replace(claims[id_], subnets=claims[id_].subnets + opened)
 
 
-async def _check_hosts(cluster: Cluster, document: Document, targets: dict[str, Target]) -> None:
+async def _check_hosts(
+    cluster: Cluster, service_table: ServiceTable, document: Document, targets: dict[str, Target]
+) -> None:
     """Raise an error unless the hosts can carry out the changes.
 
     The hosts must support the changes and be able to enforce new isolations. Ports that are to be published
@@ -169,7 +173,7 @@ async def _check_hosts(cluster: Cluster, document: Document, targets: dict[str, 
             with document.source.at(*section.place, "service", service):
                 before = target.present.services.get(service)
                 manage.check_supported(cluster, _item(id_, network), service, settings, before)
-                await manage.check_published(cluster, _item(id_, network), settings, published)
+                await manage.check_published(cluster, service_table, _item(id_, network), settings, published)
 
 
 def _published(services: Mapping[str, spec.Settings]) -> Iterator[portranges.PortRange]:

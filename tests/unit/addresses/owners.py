@@ -16,9 +16,11 @@ V4, V6 = Subnet("10.1.0.0/24", "10.1.0.1"), Subnet("fd00:1::/64", "fd00:1::1")
 SECOND = Subnet("10.2.0.0/24", "10.2.0.1", 256)
 
 
-def blue(hosts, *subnets, successors=0, granted=True, **fields):
+def blue(hosts, *subnets, successors=0, granted=True, fakes=None, **fields):
     """Return hosts with a network that is all the first one's. The last ones are its ``successors``."""
-    found = World(hosts, features=()).hosts  # an earlier version, whose grants need confirmation
+    found = World(
+        hosts, features=(), **(fakes or {})
+    ).hosts  # an earlier version, whose grants need confirmation
     creator = found[0].me
     item = Item(
         Kind.NETWORK,
@@ -51,7 +53,7 @@ def use(host, *indices):
 
 def recipient(host, letter=b"e", network=NET):
     item = by_id(host, network)
-    return Recipient(host, item, Layout.of(item), letter * 16)
+    return Recipient(host.features.addresses.ctx, item, Layout.of(item), letter * 16)
 
 
 def asked(host):

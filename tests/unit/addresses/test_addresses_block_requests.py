@@ -24,12 +24,12 @@ from tests.unit.addresses.owners import NET, V4, V6, at_once, blue, give
 @pytest.fixture
 def hosts():
     """The creator, a host without space and two successors. What they send is kept in ``said``."""
-    found = blue(4, successors=2)
+    found = blue(4, successors=2, fakes={"GrantRequests": GrantRequests, "Confirmations": Confirmations})
     for host in found:
         host.world.gossip = False
         host.said, host.now = [], trio.current_time
         host.send = lambda to, messages, host=host: host.said.append((host.host_name(to), list(messages)))
-        host.asks, host.holds = GrantRequests(host), Confirmations(host.me, host.grants)
+        host.holds = host.features.addresses.confirmations
     return found
 
 
@@ -88,7 +88,7 @@ async def test_silence_and_refusal_name_the_host_and_write_nothing(hosts, autoju
 async def test_a_refusal_is_cut_to_what_a_message_holds(hosts):
     one, two, *_ = hosts
     one.alarms.suspend_allocation("x" * 300)
-    answer = await answer_for(one, two.me, BlockAsk(7, NET, 4, exact=False, start=0))
+    answer = await answer_for(one.features.addresses.ctx, two.me, BlockAsk(7, NET, 4, exact=False, start=0))
     assert answer == BlockAnswer(7, (), "host1 has stopped allocating addresses: ".ljust(200, "x"))
 
 
@@ -113,7 +113,7 @@ async def test_before_an_answer_go_the_last_two_namings_and_of_one_address_the_n
         _, first = one.grants.block_of(NET, 0)
         namings.append(grant_item(Grant(NET, 0, 1, one.me, one.me, first.grant, (letter * 16,))))
         one.take(namings[-1])
-    await answers.answer(one, two.me, BlockAsk(7, NET, size, exact=True, start=8))
+    await answers.answer(one.features.addresses.ctx, two.me, BlockAsk(7, NET, size, exact=True, start=8))
     along = [ended[1], *namings[1:]] if size == 1 else namings[1:]
     assert one.said == [
         ("host2", [*(News((item,)) for item in along), BlockAnswer(7, tuple(one.disk.batches[-1]))])
@@ -124,7 +124,7 @@ async def test_a_naming_that_is_not_on_disk_yet_is_not_sent_along(hosts):
     one, two, *_ = hosts
     _, first = one.grants.block_of(NET, 0)
     one.grants.add(grant_item(Grant(NET, 0, 1, one.me, one.me, first.grant, (b"x" * 16,))))
-    await answers.answer(one, two.me, BlockAsk(7, NET, 2, exact=True, start=8))
+    await answers.answer(one.features.addresses.ctx, two.me, BlockAsk(7, NET, 2, exact=True, start=8))
     assert one.said == [("host2", [BlockAnswer(7, tuple(one.disk.batches[-1]))])]
 
 
@@ -185,10 +185,10 @@ async def test_a_confirmer_vouches_only_for_what_holds_before_and_after_the_disk
 async def taker(hosts, nursery):
     """A host that was idle and has just been given the block ``key``."""
     two = hosts[1]
-    nursery.start_soon(two.part(Confirmations).run, two)
+    nursery.start_soon(two.features.addresses.confirmations.run, two)
     await trio.sleep(1)
     two.key = give(two, 8, 4).id
-    two.part(Confirmations).watch(two.key)
+    two.features.addresses.confirmations.watch(two.key)
     return two
 
 
@@ -224,7 +224,10 @@ async def test_who_waits_has_confirmers_asked_at_once_and_goes_on_with_their_wor
 
     taker.disk.full = disk_full
     with capture_logs() as logged:
-        assert await at_once(taker.part(Confirmations).settled(taker, [taker.key]), speak()) == [None, set()]
+        assert await at_once(taker.features.addresses.confirmations.settled(taker, [taker.key]), speak()) == [
+            None,
+            set(),
+        ]
         await wait_all_tasks_blocked()
     assert trio.current_time() == 1
     assert [line["event"] for line in logged] == ["could not save the confirmed grants"] * disk_full
@@ -235,7 +238,9 @@ async def test_confirmers_are_waited_for_only_while_one_of_them_is_alive(
     hosts, taker, down, waited, autojump_clock
 ):
     taker.world.down.update(host.me for host in hosts[-down:])
-    assert await taker.part(Confirmations).settled(taker, [taker.key]) == {host.me for host in hosts[2:]}
+    assert await taker.features.addresses.confirmations.settled(taker, [taker.key]) == {
+        host.me for host in hosts[2:]
+    }
     assert trio.current_time() == 1 + waited
     assert "host4" not in dict(taker.said)
 
@@ -247,15 +252,18 @@ async def test_a_confirmer_that_answers_during_the_wait_is_not_named(hosts, take
         await trio.sleep(0.5)
         confirm(taker, three)
 
-    assert await at_once(taker.part(Confirmations).settled(taker, [taker.key]), speak()) == [None, {four.me}]
+    assert await at_once(taker.features.addresses.confirmations.settled(taker, [taker.key]), speak()) == [
+        None,
+        {four.me},
+    ]
 
 
 async def test_a_confirmer_that_was_forgotten_is_neither_named_nor_waited_for(hosts, taker, autojump_clock):
     *_, three, four = hosts
     taker.forgotten[four.me] = None
-    assert await taker.part(Confirmations).settled(taker, [taker.key]) == {three.me}
+    assert await taker.features.addresses.confirmations.settled(taker, [taker.key]) == {three.me}
     confirm(taker, three)
-    assert await taker.part(Confirmations).settled(taker, [taker.key]) == set()
+    assert await taker.features.addresses.confirmations.settled(taker, [taker.key]) == set()
     assert taker.grants.valid(taker.key)
 
 
@@ -277,11 +285,11 @@ async def test_a_confirmer_vouches_for_all_that_it_knows_with_the_namings_of_eac
 async def test_a_single_address_goes_with_the_tombstone_of_who_had_it():
     one, two = blue(2, V4, V6)
     found = await attach(one, AttachRequest("blue", Netns(7), ips=("10.1.0.9", "fd00:1::a:1")))
-    await detach(one, found.id)
+    await detach(one.features.endpoints.ctx, found.id)
     ended, said = one.store.get(Kind.ENDPOINT, found.id), []
     one.send = lambda to, messages: said.extend(messages)
     network, place = filed(NET, ended.body.index)
-    await answers.answer(one, two.me, BlockAsk(7, network, 1, exact=True, start=place))
+    await answers.answer(one.features.addresses.ctx, two.me, BlockAsk(7, network, 1, exact=True, start=place))
     assert (said[0], len(said[-1].grants)) == (News((ended,)), 2)
 
 
@@ -290,8 +298,8 @@ async def test_grants_that_are_waited_for_together_are_sent_and_written_down_tog
 ):
     _, two, *confirmers = hosts
     keys = sorted(give(two, start, 4).id for start in (8, 16))
-    nursery.start_soon(two.part(Confirmations).run, two)
-    await two.part(Confirmations).settled(two, keys)
+    nursery.start_soon(two.features.addresses.confirmations.run, two)
+    await two.features.addresses.confirmations.settled(two, keys)
     *along, ask = two.said[0][1]
     assert sorted(news.items[0].id for news in along) == sorted(ask.grants) == keys
     for host in confirmers:
@@ -303,7 +311,9 @@ async def test_grants_that_are_waited_for_together_are_sent_and_written_down_tog
 async def test_the_missing_confirmers_of_all_grants_are_named(hosts, taker, autojump_clock):
     *_, three, four = hosts
     confirm(taker, three)
-    assert await taker.part(Confirmations).settled(taker, [taker.key, give(taker, 16, 4).id]) == {
+    assert await taker.features.addresses.confirmations.settled(
+        taker, [taker.key, give(taker, 16, 4).id]
+    ) == {
         three.me,
         four.me,
     }

@@ -10,7 +10,6 @@ from structlog.testing import capture_logs
 
 from meshd.addresses import answers
 from meshd.addresses.answers import answer_for
-from meshd.addresses.confirmations import Confirmations
 from meshd.config import HOLD_RETRY_S
 from meshd.endpoints.detach import detach
 from meshd.endpoints.request import AttachRequest, Netns
@@ -18,7 +17,6 @@ from meshd.errors import Unavailable
 from meshd.hosts.health import health
 from meshd.messages import BlockAnswer, BlockAsk, Held, Hold, News
 from meshd.model import NO_PARENT, Grant, Item, Kind, Network, Released, Subnet, Version
-from meshd.networks.grant_requests import GrantRequests
 from meshd.networks.networks import create_network
 from meshd.node import Received
 from meshd.node.core import ROLLED_BACK
@@ -51,7 +49,7 @@ async def test_an_address_moves_among_all_hosts_by_way_of_its_blocks_owner():
         found = await attach(to, ask(cookie=number + 1, ips=("10.1.0.200",)))
         depth = to.grants.block_of(network.id, 200)[1].depth
         assert depth <= 2, (number, here.name, to.name)
-        await detach(to, found.id)
+        await detach(to.features.endpoints.ctx, found.id)
     asked = {of for host in world.hosts for of, index in host.asked if index == 200}
     assert owner.me in asked
 
@@ -67,7 +65,7 @@ async def test_an_owner_that_has_not_heard_that_it_got_an_address_back_is_told_b
         world.gossip = False
         found = await attach(to, ask(cookie=cookie, ips=("10.1.0.200",)))
         most = max(most, len(to.asked))
-        await detach(to, found.id)
+        await detach(to.features.endpoints.ctx, found.id)
         world.heal()
     assert most > 1, "no address was ever given back"
 
@@ -131,15 +129,15 @@ async def answered(cluster):
 async def test_confirmers_are_asked_again_until_they_speak_and_what_they_said_survives_a_restart(
     cluster, said, nursery, autojump_clock
 ):
-    nursery.start_soon(cluster.part(Confirmations).run, cluster)
+    nursery.start_soon(cluster.features.addresses.confirmations.run, cluster)
     told(cluster, GENESIS, MINE)
     await trio.sleep(1.2)
     key = grant_id(MINE)
     assert said[:2] == [(PEER, [News((grant_item(MINE),)), Hold((key,))])] * 2
     assert not cluster.grants.valid(key)
-    assert await cluster.part(Confirmations).settled(cluster, [key]) == {PEER}
+    assert await cluster.features.addresses.confirmations.settled(cluster, [key]) == {PEER}
     cluster.on_event(Received(PEER, Held((key,))))
-    assert await cluster.part(Confirmations).settled(cluster, [key]) == set()
+    assert await cluster.features.addresses.confirmations.settled(cluster, [key]) == set()
     assert cluster.grants.valid(key)
     before = len(said)
     await trio.sleep(5)
@@ -153,11 +151,11 @@ async def test_a_grant_of_nobody_s_that_this_host_relies_on_is_asked_about_too(
 ):
     """By such a one the addresses of an index are given out one by one."""
     apart = Grant(NET, 9, 1, singles_of(NET), OTHER, grant_id(GENESIS))
-    nursery.start_soon(cluster.part(Confirmations).run, cluster)
+    nursery.start_soon(cluster.features.addresses.confirmations.run, cluster)
     told(cluster, GENESIS, apart)
     await trio.sleep(2 * HOLD_RETRY_S)
     assert said == [], "nobody relies on it yet"
-    assert await cluster.part(Confirmations).settled(cluster, [grant_id(apart)]) == {PEER}
+    assert await cluster.features.addresses.confirmations.settled(cluster, [grant_id(apart)]) == {PEER}
     assert {to for to, (_, ask) in said if ask == Hold((grant_id(apart),))} == {PEER}
 
 
@@ -175,11 +173,11 @@ async def test_who_waits_for_two_grants_goes_on_once_both_are_confirmed(
             await trio.sleep(0.4)
             cluster.on_event(Received(PEER, Held((key,))))
 
-    nursery.start_soon(cluster.part(Confirmations).run, cluster)
+    nursery.start_soon(cluster.features.addresses.confirmations.run, cluster)
     told(cluster, GENESIS, *grants)
     monkeypatch.setattr(cluster, "commit", written)
     nursery.start_soon(speak)
-    assert await cluster.part(Confirmations).settled(cluster, keys) == set()
+    assert await cluster.features.addresses.confirmations.settled(cluster, keys) == set()
     assert all(map(cluster.grants.valid, keys))
 
 
@@ -193,7 +191,7 @@ async def test_a_confirmer_s_word_that_comes_while_the_disk_writes_is_not_waited
         writing.set()
         await written.wait()
 
-    nursery.start_soon(cluster.part(Confirmations).run, cluster)
+    nursery.start_soon(cluster.features.addresses.confirmations.run, cluster)
     told(cluster, GENESIS, first, second)
     monkeypatch.setattr(cluster, "commit", slowly)
     cluster.on_event(Received(PEER, Held((grant_id(first),))))
@@ -241,7 +239,7 @@ async def test_with_an_address_goes_who_had_it_last(cluster, said, monkeypatch):
         return answer
 
     monkeypatch.setattr(answers, "answer_for", give)
-    await answers.answer(cluster, PEER, BlockAsk(7, NET, 1, exact=True, start=10))
+    await answers.answer(cluster.features.addresses.ctx, PEER, BlockAsk(7, NET, 1, exact=True, start=10))
     assert said == [(PEER, [News((ended[0],)), answer])]
 
 
@@ -261,7 +259,7 @@ async def test_hosts_are_asked_whether_they_hold_grants_again_only_when_one_has_
 
     async def ask(within_s):
         silent.append(
-            await cluster.part(GrantRequests).held_by(
+            await cluster.features.networks.grant_requests.held_by(
                 {PEER: [grant_item(MINE), grant_item(GENESIS)]}, within_s
             )
         )
@@ -336,7 +334,9 @@ async def test_a_host_that_learns_while_it_waits_that_its_state_was_lost_gives_n
     giver.asks.confirmed = learnt
     before = giver.grants.owned(network.id, giver.me)
     answer = await answer_for(
-        giver, successors[0].me, BlockAsk(1, network.id, 4, exact=False, start=block.start)
+        giver.features.addresses.ctx,
+        successors[0].me,
+        BlockAsk(1, network.id, 4, exact=False, start=block.start),
     )
     assert answer.refusal.endswith("has stopped allocating addresses: state lost")
     assert giver.grants.owned(network.id, giver.me) == before
@@ -359,7 +359,7 @@ async def test_space_given_twice_is_an_alarm_that_names_both_holders(cluster):
     cluster.node.take_fetched(Item(Kind.NETWORK, NET, Version(0, 0, OTHER), network), OTHER, cluster.now())
     for _ in range(2):
         told(cluster, GENESIS, MINE, TWICE)
-    (line,) = [line for line in health(cluster) if "10.1.0.10" in line]
+    (line,) = [line for line in health(cluster, cluster.features.hosts.mtu_watch) if "10.1.0.10" in line]
     assert line.startswith("10.1.0.10 to 10.1.0.11 of network blue: host 6f6f6f6f gave it to both ")
     assert {"h", "70707070"} <= set(line.replace(",", "").split())
     found = [event for event in cluster.events.kept() if event["kind"] == "conflict"]

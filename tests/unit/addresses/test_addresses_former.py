@@ -7,14 +7,11 @@ import trio.testing
 from msgspec.structs import replace
 
 from meshd.addresses import former
-from meshd.addresses.former import FormerAddresses
 from meshd.config import COOLDOWN_S
 from meshd.endpoints.detach import detach, release_other_boots
 from meshd.endpoints.request import Requester
-from meshd.endpoints.staleflows import StaleFlows
 from meshd.model import ContainerRef, Kind, text_ip
 from meshd.networks import networks
-from meshd.networks.grant_requests import GrantRequests
 from meshd.state.store import Change
 from tests.support.attaching import ask, made
 from tests.support.world import World, attach
@@ -25,7 +22,9 @@ PODMAN = {"meshd/netavark": {}}
 
 async def start(host, name, *, restartable=True, **more):
     container = ContainerRef("cni", f"id of {name}", name, restartable, automatic=True)
-    formers = host.part(FormerAddresses).of(networks.resolve(host, "blue").id, container, "eth0")
+    formers = host.features.addresses.former_addresses.of(
+        networks.resolve(host, "blue").id, container, "eth0"
+    )
     cookie = int.from_bytes(host.entropy(4), "big") + 1
     request = ask(cookie=cookie, boot="", name=name, **more)
     return await attach(host, request, requester=Requester(container, formers))
@@ -34,7 +33,7 @@ async def start(host, name, *, restartable=True, **more):
 async def ran(host, name, **more):
     """Start and stop a container, and return the address that it had."""
     found = await start(host, name, **more)
-    await detach(host, found.id)
+    await detach(host.features.endpoints.ctx, found.id)
     return text_ip(found.endpoint.ips[0])
 
 
@@ -44,7 +43,7 @@ async def test_containers_get_their_addresses_and_macs_back_after_a_power_cut(dr
     await made(host, driver=driver)
     before = {name: (await start(host, name)).endpoint for name in "abc"}
     host.boot_id = "next"
-    await release_other_boots(host)
+    await release_other_boots(host, host.features.addresses.former_addresses)
     for name in "cab":
         after = (await start(host, name)).endpoint
         assert (after.ips, after.mac) == (before[name].ips, before[name].mac)
@@ -55,7 +54,7 @@ async def test_a_stopped_containers_address_is_assigned_last_and_its_next_holder
     (host,) = world.hosts
     await made(host, subnet="10.1.0.0/29")
     db = await start(host, "db", labels={"role": "db"}, aliases=("sql",))
-    await detach(host, db.id)
+    await detach(host.features.endpoints.ctx, db.id)
     for number in range(12):
         world.time += COOLDOWN_S / 2
         assert await ran(host, f"job{number}", restartable=False) != "10.1.0.2"
@@ -64,7 +63,7 @@ async def test_a_stopped_containers_address_is_assigned_last_and_its_next_holder
     assert (heir.endpoint.labels, heir.endpoint.aliases) == ((), ())
     assert heir.id != db.id
     assert heir.endpoint.mac != db.endpoint.mac
-    await detach(host, heir.id)
+    await detach(host.features.endpoints.ctx, heir.id)
     assert await ran(host, "db") == "10.1.0.2"
 
 
@@ -74,7 +73,7 @@ async def test_a_container_whose_address_is_taken_gets_another_and_keeps_that():
     first = await ran(host, "db")
     other = await attach(host, ask(ips=(first,)))
     second = await ran(host, "db")
-    await detach(host, other.id)
+    await detach(host.features.endpoints.ctx, other.id)
     assert first != second == await ran(host, "db")
 
 
@@ -84,7 +83,7 @@ async def test_an_address_that_has_moved_to_another_host_is_fetched_if_possible(
     one, two = world.hosts
     await made(one)
     first = await ran(one, "db")
-    await detach(two, (await attach(two, ask(ips=(first,)))).id)
+    await detach(two.features.endpoints.ctx, (await attach(two, ask(ips=(first,)))).id)
     if not reachable:
         world.down.add(two.me)
     assert (await ran(one, "db") == first) == reachable
@@ -104,7 +103,7 @@ async def test_a_host_does_not_collect_blocks_for_containers_that_never_return()
     world = World(2)
     one, two = world.hosts
     network = await made(one, subnet="10.1.0.0/27")
-    await one.part(GrantRequests).block(two.me, network.id, 1)
+    await one.features.networks.grant_requests.block(two.me, network.id, 1)
     grants = len([*one.store.all(Kind.GRANT)])
     for number in range(40):
         world.time += COOLDOWN_S
@@ -201,11 +200,11 @@ async def test_other_hosts_delete_the_flows_of_an_address_before_or_when_it_is_r
     for host in (two, idle):
         host.kernel.forget_connections = lambda changes, me=host.me: forgotten[me].extend(changes.given_up)
     world.nursery, world.gossip = nursery, heard != "no tombstone"
-    await detach(one, db.id)
+    await detach(one.features.endpoints.ctx, db.id)
     world.time, world.gossip = world.time + 1, True
     if heard == "not reused":
         for host in (two, idle):
-            await host.part(StaleFlows).delete()
+            await host.features.endpoints.stale_flows.delete()
     else:
         await start(one, "db")
     await trio.testing.wait_all_tasks_blocked()
@@ -220,7 +219,7 @@ async def test_an_interface_whose_record_is_rebuilt_keeps_its_flows():
     forgotten = []
     two.kernel.forget_connections = forgotten.append
     record = one.store.get(Kind.ENDPOINT, db.id)
-    await detach(one, db.id)
+    await detach(one.features.endpoints.ctx, db.id)
     two.take(replace(record, id=b"r" * 16, seq=record.seq + 9))
-    await two.part(StaleFlows).delete()
+    await two.features.endpoints.stale_flows.delete()
     assert (b"r" * 16 in two.endpoints, forgotten) == (True, [])

@@ -14,7 +14,6 @@ from meshd.errors import BadRequest, Unavailable
 from meshd.messages import BlockAnswer, BlockAsk
 from meshd.model import Grant, Kind
 from meshd.networks import networks
-from meshd.networks.grant_requests import GrantRequests
 from meshd.networks.removal import remove_network
 from meshd.node import Received
 from meshd.state.addresses.allocation import holdings
@@ -61,24 +60,24 @@ async def test_what_is_granted_is_on_disk_before_who_asked_goes_on_and_silence_n
 ):
     async def answers():
         await trio.sleep(0.01)
-        (request,) = cluster.part(GrantRequests)._open
+        (request,) = cluster.features.networks.grant_requests._open
         cluster.on_event(Received(PEER, BlockAnswer(request, (grant,))))
 
     grant = grant_item(Grant(b"n" * 16, 0, 4, ME, PEER, b"p" * 16))
     async with trio.open_nursery() as nursery:
         nursery.start_soon(answers)
-        assert await cluster.part(GrantRequests).block(PEER, b"n" * 16, 4) == [grant]
+        assert await cluster.features.networks.grant_requests.block(PEER, b"n" * 16, 4) == [grant]
     assert cluster.store.get(Kind.GRANT, grant.id) == grant
     with pytest.raises(Unavailable, match=f"host {PEER.hex()[:8]} owns the addresses and does not answer"):
-        await cluster.part(GrantRequests).block(PEER, b"n" * 16, 4)
-    assert cluster.part(GrantRequests)._open == {}
+        await cluster.features.networks.grant_requests.block(PEER, b"n" * 16, 4)
+    assert cluster.features.networks.grant_requests._open == {}
 
 
 async def test_nothing_is_fetched_ahead_for_a_network_that_was_removed_meanwhile():
     one, two = World(2).hosts
     network = await networks.create_network(one, NetworkRequest("blue", "overlay", ("10.1.0.0/24",)))
     await remove_network(one, "blue")
-    await space.fetch(two, network.id)
+    await space.fetch(two, two.features.networks.grant_requests, network.id)
     assert two.asked == []
 
 
@@ -91,8 +90,12 @@ async def test_an_address_that_rests_goes_to_another_host_only_if_that_one_asks_
     for index in mine:
         owner.usage.rest(network.id, index, owner.now())
     with pytest.raises(Unavailable):
-        await space.transfer(owner, asker.me, BlockAsk(1, network.id, 1, exact=False, start=mine[0]))
-    (given,) = await space.transfer(owner, asker.me, BlockAsk(1, network.id, 1, exact=True, start=mine[0]))
+        await space.transfer(
+            owner.features.addresses.ctx, asker.me, BlockAsk(1, network.id, 1, exact=False, start=mine[0])
+        )
+    (given,) = await space.transfer(
+        owner.features.addresses.ctx, asker.me, BlockAsk(1, network.id, 1, exact=True, start=mine[0])
+    )
     assert (given.body.start, given.body.owner) == (mine[0], asker.me)
 
 
@@ -105,7 +108,11 @@ async def test_of_two_hosts_that_ask_for_one_address_at_the_same_moment_one_gets
     async def ask(asker):
         with contextlib.suppress(Unavailable):
             got.append(
-                await space.transfer(owner, asker.me, BlockAsk(1, network.id, 1, exact=True, start=index))
+                await space.transfer(
+                    owner.features.addresses.ctx,
+                    asker.me,
+                    BlockAsk(1, network.id, 1, exact=True, start=index),
+                )
             )
 
     async with trio.open_nursery() as nursery:
@@ -192,7 +199,7 @@ async def test_three_missing_confirmers_are_named(hosts, named):
 
     one.asks.confirmed = confirmed
     with pytest.raises(Unavailable) as caught:
-        await wait(one, Unconfirmed("space", []))
+        await wait(one, one.features.addresses.confirmations, Unconfirmed("space", []))
     assert f"yet: {named}, which may inherit" in caught.value.what
     assert caught.value.hint.endswith("meshctl forget host1 --fenced")
 

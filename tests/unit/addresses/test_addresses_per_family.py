@@ -69,7 +69,7 @@ async def test_an_endpoint_has_the_addresses_that_were_asked_for(wanted, driver)
     assert ips(found) == sorted(wanted, key=len)
     again = await attach(host, AttachRequest("blue", Netns(found.attachment.netns_cookie, BOOT), ips=wanted))
     assert not again.created
-    await detach(host, found.id)
+    await detach(host.features.endpoints.ctx, found.id)
     assert free_counts(host) == {}
     back = await run(host, *wanted)
     assert (back.id, back.endpoint.mac) == (found.id, found.endpoint.mac)
@@ -94,7 +94,9 @@ async def test_what_was_once_asked_for_by_itself_is_given_out_again_when_nothing
     (host,) = World().hosts
     await blue(host, ("10.1.0.0/28", "fd00:1::/64"))
     for number in range(2, 8):
-        await detach(host, (await run(host, f"10.1.0.{number}", f"fd00:1::{number + 6:x}")).id)
+        await detach(
+            host.features.endpoints.ctx, (await run(host, f"10.1.0.{number}", f"fd00:1::{number + 6:x}")).id
+        )
     host.world.time += 1000
     found = [ips(await run(host)) for _ in range(13)]
     assert len({ip for each in found for ip in each}) == 26
@@ -131,7 +133,7 @@ async def test_an_endpoint_moves_with_both_its_addresses():
     was = world.hosts[1]
     first = await run(was, *wanted)
     for host in (*world.hosts, *world.hosts):
-        await detach(was, first.id)
+        await detach(was.features.endpoints.ctx, first.id)
         moved, was = await run(host, *wanted), host
         assert (moved.id, ips(moved)) == (first.id, list(wanted))
 
@@ -148,14 +150,14 @@ async def test_two_endpoints_are_never_taken_for_the_one_that_had_both_their_add
 
     for wanted in (("10.1.0.16",), ("10.1.0.16", "fd00:1::10"), ("10.1.0.16", "fd00:1::30")) * 4:
         former = await run(world.hosts[0], *wanted)
-        await detach(world.hosts[0], former.id)
+        await detach(world.hosts[0].features.endpoints.ctx, former.id)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(one, world.hosts[0], "10.1.0.16", "fd00:1::a:1")
             nursery.start_soon(one, world.hosts[1], "fd00:1::10")
         assert {each.id for each in made} == world.hosts[0].endpoints.keys()
         while made:
             last = made.pop()
-            await detach(world.named(last.endpoint.host), last.id)
+            await detach(world.named(last.endpoint.host).features.endpoints.ctx, last.id)
 
 
 async def test_without_who_made_the_network_the_error_names_it_and_nothing_is_kept():
@@ -183,22 +185,18 @@ async def test_a_host_uses_what_it_took_apart_itself_and_others_once_all_success
 
 
 async def test_what_a_leaving_creator_had_of_single_addresses_is_its_successors():
-    world = World(3)
+    world = World(3, GrantRequests=Asks)
     network = await blue(world.hosts[0])
-    said = await transfer(world.hosts[0])
+    said = await transfer(world.hosts[0], world.hosts[0].features.networks.grant_requests)
     assert all("addresses" not in each.block for each in said.handed_on), "only what people know is told"
     go(world, world.hosts[0], Rank.LEFT)
-    for host in world.hosts:
-        host.asks = Asks(host)
     assert ips(await run(world.hosts[1], "10.1.0.10", "fd00:1::10")) == ["10.1.0.10", "fd00:1::10"]
     assert world.hosts[1].grants.quarantined(singles_of(network.id)) == []
 
 
 async def test_the_successor_of_a_forgotten_creator_hands_on_single_addresses():
-    world = World(3)
+    world = World(3, GrantRequests=Asks)
     await blue(world.hosts[0])
-    for host in world.hosts:
-        host.asks = Asks(host)
     go(world, world.hosts[0], Rank.FAILED)
     await forget(world.hosts[1], ForgetRequest("host1", fenced=True))
     for host in world.hosts[1:]:
@@ -252,14 +250,13 @@ class Trial:
 
     def __init__(self, seed):
         self.rng = random.Random(seed)
-        self.world = World(4)
+        self.world = World(4, GrantRequests=Asks)
         self.live = {}
         self.made = 0
         self.written = set()
         self.spread, self.world.spread = self.world.spread, self.told
         for host in self.world.hosts:
             host.earlier = False
-            host.asks = Asks(host)
 
     def told(self, source, item):
         """A host that hears of a grant in its name that it has not written takes its state for lost."""
@@ -299,7 +296,7 @@ class Trial:
         if wanted and index is None:
             raise BadRequest("they do not go together")
         id_ = host.entropy(16)
-        await obtain.reserve(obtain.Recipient(host, item, layout, id_), index)
+        await obtain.reserve(obtain.Recipient(host.features.addresses.ctx, item, layout, id_), index)
         body = Endpoint(
             item.id,
             host.me,
@@ -318,7 +315,7 @@ class Trial:
         id_ = self.rng.choice(sorted(self.live))
         host, _ = self.live[id_]
         if host.me not in self.world.down:
-            await detach(host, id_, force=True)
+            await detach(host.features.endpoints.ctx, id_, force=True)
             del self.live[id_]
 
     def restart(self, host, *, earlier):
@@ -420,10 +417,12 @@ async def test_a_part_of_a_subnet_without_whole_indices_gives_its_addresses_one_
     network = await blue(host)
     layout, within, got = Layout.of(network), ip_network("fd00:1::1:0/126"), []
     for number in range(4):
-        to = Recipient(host, network, layout, bytes([number]) * 16)
+        to = Recipient(host.features.addresses.ctx, network, layout, bytes([number]) * 16)
         got += (await allot_within(to, within)).ips
     assert sorted(got) == [ip.packed for ip in within]
     with pytest.raises(Unavailable, match=f"no free address in {within}"):
-        await allot_within(Recipient(host, network, layout, b"e" * 16), within)
+        await allot_within(Recipient(host.features.addresses.ctx, network, layout, b"e" * 16), within)
     host.usage.unreserve(bytes(16))
-    assert (await allot_within(Recipient(host, network, layout, b"e" * 16), within)).ips == (got[0],)
+    assert (
+        await allot_within(Recipient(host.features.addresses.ctx, network, layout, b"e" * 16), within)
+    ).ips == (got[0],)

@@ -6,7 +6,6 @@ from trio.testing import wait_all_tasks_blocked
 
 from meshd.addresses.space import fetch, fetch_ahead, prefetch_blocks, transfer
 from meshd.errors import Unavailable
-from meshd.hosts.own_record import OwnRecord
 from meshd.messages import BlockAsk
 from meshd.model import Endpoint, Item, Kind, Version
 from meshd.networks.networks import by_id, create_network, ensure_default_bridge
@@ -20,7 +19,7 @@ from tests.unit.addresses.owners import NET, SECOND, V4, V6, asked, at_once, blu
 def fetched(call, host, *args):
     """Return the networks for which a call starts to fetch."""
     started = []
-    host.background = lambda _job, _host, network: started.append(network)
+    host.background = lambda _job, _host, _requests, network: started.append(network)
     call(host, *args)
     return started
 
@@ -29,10 +28,13 @@ async def test_more_is_fetched_once_any_subnet_runs_low_and_never_for_a_bridge()
     _, two = blue(2, V4, SECOND)
     give(two, 8, 2)
     give(two, 264, 2)
-    assert fetched(fetch_ahead, two, by_id(two, NET)) == []
+    assert fetched(fetch_ahead, two, two.features.networks.grant_requests, by_id(two, NET)) == []
     use(two, 264, 265)
-    assert fetched(fetch_ahead, two, by_id(two, NET)) == [NET]
-    assert fetched(fetch_ahead, two, await ensure_default_bridge(two)) == []
+    assert fetched(fetch_ahead, two, two.features.networks.grant_requests, by_id(two, NET)) == [NET]
+    assert (
+        fetched(fetch_ahead, two, two.features.networks.grant_requests, await ensure_default_bridge(two))
+        == []
+    )
 
 
 @pytest.mark.parametrize(
@@ -49,15 +51,20 @@ async def test_a_host_without_space_fetches_some_where_there_are_eight_addresses
 ):
     one, two = blue(2, *subnets, **fields)
     await ensure_default_bridge(two)
-    assert (fetched(prefetch_blocks, one), fetched(prefetch_blocks, two)) == ([], expected)
+    assert (
+        fetched(prefetch_blocks, one, one.features.networks.grant_requests),
+        fetched(prefetch_blocks, two, two.features.networks.grant_requests),
+    ) == ([], expected)
 
 
 def test_a_host_that_drains_lost_its_state_or_is_alone_fetches_nothing():
     _, two, three, four = blue(4)
-    trio.run(two.part(OwnRecord).drain, True)
+    trio.run(two.features.hosts.own_record.drain, True)
     three.alarms.suspend_allocation("state lost")
     four.world.cut_off.add(four.me)
-    assert [fetched(prefetch_blocks, host) for host in (two, three, four)] == [[], [], []]
+    assert [
+        fetched(prefetch_blocks, host, host.features.networks.grant_requests) for host in (two, three, four)
+    ] == [[], [], []]
 
 
 async def test_owners_that_are_alive_are_asked_most_free_first_until_one_gives():
@@ -66,7 +73,7 @@ async def test_owners_that_are_alive_are_asked_most_free_first_until_one_gives()
         give(host, start, start)
     one.world.down.add(two.me)
     one.disk.full = True
-    await fetch(five, NET)
+    await fetch(five, five.features.networks.grant_requests, NET)
     assert (asked(five), owned(five)) == (["host1", "host3"], [(56, 8)])
 
 
@@ -76,14 +83,18 @@ async def test_two_fetches_at_once_ask_each_other_host_that_can_give_once():
     give(three, 16, 8)
     use(two, *range(24, 31))
     one.disk.full = True
-    await at_once(fetch(two, NET), fetch(two, NET), fetch(two, b"?" * 16))
+    await at_once(
+        fetch(two, two.features.networks.grant_requests, NET),
+        fetch(two, two.features.networks.grant_requests, NET),
+        fetch(two, two.features.networks.grant_requests, b"?" * 16),
+    )
     assert asked(two) == ["host1"]
 
 
 async def test_a_fetch_waits_for_an_attach_that_asks_and_needs_nothing_after_it():
     _, two = blue(2)
     async with trio.open_nursery() as nursery, two.locks.asking(NET):
-        nursery.start_soon(fetch, two, NET)
+        nursery.start_soon(fetch, two, two.features.networks.grant_requests, NET)
         await wait_all_tasks_blocked()
         give(two, 8, 8)
     assert asked(two) == []
@@ -93,9 +104,11 @@ async def test_space_of_a_subnet_that_was_added_is_fetched_too():
     one, two = blue(2)
     give(two, 8, 1)
     one.world.cut_off.add(two.me)
-    network = await update_network(one, "blue", NetworkUpdate(("10.2.0.0/24",)))
+    network = await update_network(
+        one, one.features.networks.grant_requests, "blue", NetworkUpdate(("10.2.0.0/24",))
+    )
     one.world.heal()
-    await fetch(two, NET)
+    await fetch(two, two.features.networks.grant_requests, NET)
     assert owned(two) == [(8, 1), (network.body.subnets[1].start + 224, 16)]
 
 
@@ -105,7 +118,7 @@ async def test_space_of_a_subnet_that_was_added_is_fetched_too():
 )
 async def test_what_is_asked_for_is_handed_on_and_written_down(size, exact, start, given):
     one, two = blue(2)
-    grants = await transfer(one, two.me, BlockAsk(1, NET, size, exact, start))
+    grants = await transfer(one.features.addresses.ctx, two.me, BlockAsk(1, NET, size, exact, start))
     assert (one.disk.batches, owned(two)) == ([grants], [given])
 
 
@@ -122,7 +135,7 @@ async def test_what_is_unknown_or_in_use_is_not_handed_on(network, size, exact, 
     one, two = blue(2, V4, SECOND)
     use(one, 9)
     with pytest.raises(Unavailable, match=why):
-        await transfer(one, two.me, BlockAsk(1, network, size, exact, start))
+        await transfer(one.features.addresses.ctx, two.me, BlockAsk(1, network, size, exact, start))
     assert one.disk.batches == []
 
 
@@ -130,13 +143,13 @@ async def test_nothing_of_a_removed_network_is_handed_on():
     one, two = blue(2)
     await remove_network(one, "blue")
     with pytest.raises(Unavailable, match="was removed"):
-        await transfer(one, two.me, BlockAsk(1, NET, 1, exact=True, start=9))
+        await transfer(one.features.addresses.ctx, two.me, BlockAsk(1, NET, 1, exact=True, start=9))
 
 
 async def test_own_space_is_confirmed_before_a_part_of_it_is_handed_on():
     one, two, three = blue(3, successors=1)
     grant = give(two, 8, 8)
-    await transfer(two, three.me, BlockAsk(1, NET, 1, exact=True, start=9))
+    await transfer(two.features.addresses.ctx, three.me, BlockAsk(1, NET, 1, exact=True, start=9))
     assert two.grants.valid(grant.id)
     assert one.grants.owner_of(NET, 9) == three.me
 
@@ -148,15 +161,15 @@ async def test_a_single_address_that_is_in_use_goes_only_to_the_host_that_uses_i
     one.take(Item(Kind.ENDPOINT, b"e" * 16, Version(1, 0, two.me), body, origin=two.me, seq=1))
     ask = BlockAsk(1, singles_of(NET), 1, exact=True, start=place_of(*ips))
     with pytest.raises(Unavailable, match="it is not the owner"):
-        await transfer(three, two.me, ask)
+        await transfer(three.features.addresses.ctx, two.me, ask)
     assert three.disk.batches == [], "only the creator writes the first grant"
     with pytest.raises(Unavailable, match="the address of network blue is in use"):
-        await transfer(one, three.me, ask)
+        await transfer(one.features.addresses.ctx, three.me, ask)
     one.usage.reserve(ask.network, ask.start, b"r" * 16)
     with pytest.raises(Unavailable, match="in use"):
-        await transfer(one, two.me, ask)
+        await transfer(one.features.addresses.ctx, two.me, ask)
     one.usage.unreserve(b"r" * 16)
-    first, grant = await transfer(one, two.me, ask)
+    first, grant = await transfer(one.features.addresses.ctx, two.me, ask)
     assert one.disk.batches == [[first], [grant]]
     assert (grant.body.parent, grant.body.start, grant.body.owner) == (first.id, ask.start, two.me)
 
@@ -166,7 +179,7 @@ async def test_a_whole_index_that_is_in_use_goes_to_nobody():
     body = Endpoint(NET, two.me, "web", 9, packed("10.1.0.9"), bytes(6), "eth0")
     one.take(Item(Kind.ENDPOINT, b"e" * 16, Version(1, 0, two.me), body, origin=two.me, seq=1))
     with pytest.raises(Unavailable, match="in use"):
-        await transfer(one, two.me, BlockAsk(1, NET, 1, exact=True, start=9))
+        await transfer(one.features.addresses.ctx, two.me, BlockAsk(1, NET, 1, exact=True, start=9))
 
 
 @pytest.mark.parametrize(("size", "exact"), [(2, True), (1, False)])
@@ -174,7 +187,7 @@ async def test_single_addresses_are_handed_on_only_one_by_one_and_by_name(size, 
     one, two = blue(2)
     use(one, *range(2, 255))
     with pytest.raises(Unavailable, match="the network is not known here"):
-        await transfer(one, two.me, BlockAsk(1, singles_of(NET), size, exact, 8))
+        await transfer(one.features.addresses.ctx, two.me, BlockAsk(1, singles_of(NET), size, exact, 8))
 
 
 async def test_space_is_fetched_of_each_network_of_which_a_host_has_none():
@@ -183,13 +196,13 @@ async def test_space_is_fetched_of_each_network_of_which_a_host_has_none():
     one.world.cut_off.add(two.me)
     later = [(await create_network(one, NetworkRequest(name))).id for name in ("red", "green")]
     one.world.heal()
-    assert sorted(fetched(prefetch_blocks, two)) == sorted(later)
+    assert sorted(fetched(prefetch_blocks, two, two.features.networks.grant_requests)) == sorted(later)
 
 
 async def test_the_next_subnet_is_fetched_where_nobody_gives_any_of_the_first():
     one, two = blue(2, V4, SECOND)
     use(one, *range(256))
-    await fetch(two, NET)
+    await fetch(two, two.features.networks.grant_requests, NET)
     assert owned(two) == [(480, 16)]
 
 
@@ -197,5 +210,5 @@ async def test_single_addresses_of_any_network_are_handed_on():
     one, two = blue(2)
     red = await create_network(one, NetworkRequest("red"))
     for singles in map(singles_of, (NET, red.id)):
-        await transfer(one, two.me, BlockAsk(1, singles, 1, exact=True, start=9))
+        await transfer(one.features.addresses.ctx, two.me, BlockAsk(1, singles, 1, exact=True, start=9))
         assert one.grants.owner_of(singles, 9) == two.me

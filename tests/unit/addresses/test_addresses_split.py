@@ -108,7 +108,7 @@ async def test_an_address_is_not_used_where_the_owner_answers_and_has_not_split_
 async def test_an_index_whose_endpoint_has_both_addresses_is_split_only_for_that_endpoint():
     (one,) = blue(1, V4, V6)
     await allot(recipient(one, b"w"), (FOUR,))
-    assert await split_for(one, NET, 9) is None
+    assert await split_for(one.features.addresses.ctx, NET, 9) is None
     with pytest.raises(InUse, match="and fd00:1::9 are in use") as caught:
         await take(recipient(one), SIX)
     assert (caught.value.holders, splits(one)) == ((b"w" * 16,), [])
@@ -128,9 +128,9 @@ async def test_a_host_that_has_not_heard_of_a_split_is_told_by_the_owner():
 async def test_only_who_asks_for_just_that_index_has_it_split():
     one, two = blue(2, V4, V6)
     await half_used(one)
-    await transfer(one, two.me, BlockAsk(1, NET, 1, exact=False, start=9))
+    await transfer(one.features.addresses.ctx, two.me, BlockAsk(1, NET, 1, exact=False, start=9))
     with pytest.raises(Unavailable, match="in use"):
-        await transfer(one, two.me, BlockAsk(1, NET, 2, exact=True, start=9))
+        await transfer(one.features.addresses.ctx, two.me, BlockAsk(1, NET, 2, exact=True, start=9))
     assert splits(one) == []
 
 
@@ -144,7 +144,7 @@ async def test_a_split_counts_at_once_and_is_told_when_it_is_on_disk(nursery):
         await commit(items)
 
     async def answer():
-        told.append(await split_for(one, NET, 9))
+        told.append(await split_for(one.features.addresses.ctx, NET, 9))
 
     one.commit = slowly
     nursery.start_soon(take, recipient(one), SIX)
@@ -163,7 +163,7 @@ async def test_a_split_by_another_host_is_used_once_the_successor_has_it_and_tol
     one.world.down.add(three.me)
     with pytest.raises(Unavailable, match="were split for separate allocation but cannot be used yet: host3"):
         await take(recipient(one), SIX)
-    assert [await split_for(one, NET, 9)] == two.disk.batches[-1]
+    assert [await split_for(one.features.addresses.ctx, NET, 9)] == two.disk.batches[-1]
     one.usage.unreserve(b"e" * 16)
     one.grants.confirm(split_grant(one.grants, NET, 9))
     await take(recipient(one), SIX)
@@ -209,5 +209,5 @@ async def test_an_index_is_not_split_while_any_of_its_holders_uses_both_addresse
     whole, half = holders if whole_first else reversed(holders)
     one.usage.reserve(SINGLES, place_of(FOUR), half)
     with pytest.raises(InUse) as caught:
-        await split_for(one, NET, 9)
+        await split_for(one.features.addresses.ctx, NET, 9)
     assert (caught.value.holders, splits(one)) == ((whole,), [])

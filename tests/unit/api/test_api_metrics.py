@@ -8,13 +8,10 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from meshd import __version__
 from meshd.alarms import AlarmKind
-from meshd.api.metrics import render
 from meshd.endpoints.request import AttachRequest, Netns
-from meshd.hosts.expiry import Expiry
 from meshd.model import Rank
 from meshd.networks.networks import create_network
 from meshd.plan.objects import Finding
-from meshd.runtime.eventlog import EventLog
 from meshd.state.networks.request import NetworkRequest
 from meshd.wire.keys import Keyring, RingKey
 from tests.support.cluster import BOOT
@@ -22,7 +19,7 @@ from tests.support.world import World, attach
 
 
 def page(cluster):
-    families = list(text_string_to_metric_families(render(cluster).decode()))
+    families = list(text_string_to_metric_families(cluster.api.metrics_page.render().decode()))
     samples = {(s.name, *s.labels.values()): s.value for family in families for s in family.samples}
     return families, samples
 
@@ -32,7 +29,7 @@ def test_every_figure_is_there_under_its_name():
     here, there = world.hosts[0], world.hosts[1]
     here.sees(there, Rank.FAILED)
     here.reconciler.found["missing"] = [Finding("fdb", "x", "y")]
-    here.gossip.sent, here.gossip.received, here.part(EventLog).repairs["fdb"] = 7, 8, 6
+    here.gossip.sent, here.gossip.received, here.features.events.event_log.repairs["fdb"] = 7, 8, 6
     here.node.counters.update({"refused tag": 3, "Ping": 5, "syncs": 2, "repairs": 4})
     for lag_s in (0.25, 0.0015):
         here.lag.note(here.now(), lag_s)
@@ -62,10 +59,10 @@ async def test_each_figure_comes_from_its_own_source():
         last = await attach(host, AttachRequest(name, Netns(cookie, BOOT)))
     here.endpoints.pop(last.id)
     here.networks.pop(made[1].id)
-    here.part(Expiry).failed_since, here.ready = {there.me: 900.5, bytes(16): 7}, False
+    here.features.hosts.expiry.failed_since, here.ready = {there.me: 900.5, bytes(16): 7}, False
     for code, subject in (("disk", ""), ("names", "one"), ("names", "other")):  # subjects are no labels
         here.alarms.report(AlarmKind(code)("broken", subject=subject))
-    here.gossip.send_errors, here.part(EventLog).fights, here.disk.bytes = 11, 12, 0
+    here.gossip.send_errors, here.features.events.event_log.fights, here.disk.bytes = 11, 12, 0
     here.node.counters.update({"Ping": 5, "refused tag": 14, "refused replay": 15})
     here.node.agreed_at = 987
     samples = page(here)[1]

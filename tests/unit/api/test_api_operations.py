@@ -8,8 +8,7 @@ from unittest.mock import AsyncMock
 import msgspec
 import pytest
 
-from meshd.api import report, routes
-from meshd.dns.records import StaticNames
+from meshd.api import metrics, report
 from meshd.endpoints import routes as endpoint_routes
 from meshd.endpoints.request import AttachRequest, Netns
 from meshd.errors import ConfigError, Conflict
@@ -137,7 +136,7 @@ async def test_a_name_is_given_to_addresses_and_taken_from_one():
         assert (told, shown["name"]) == (status, "db")
     assert await site.ask("DELETE", "/v1/dns/db?address=192.0.2.8") == (200, {"removed": True})
     assert [item.body.ip[-1] for item in site.cluster.store.live(Kind.RECORD)] == [9]
-    names = site.cluster.part(StaticNames)
+    names = site.cluster.features.dns.static_names
     names.clear()
     names.update(b=[bytes((192, 0, 2, 9)), bytes((192, 0, 2, 8))], a=[bytes(16)])
     assert (await site.ask("GET", "/v1/dns"))[1] == [
@@ -170,7 +169,9 @@ async def test_the_diff_has_the_ports_of_bridges_too_also_in_a_report(kind, port
 
 @pytest.mark.parametrize(("body", "leave_out"), [(None, False), ({"leave_out": True}, True)])
 async def test_a_new_key_needs_no_body(monkeypatch, body, leave_out):
-    monkeypatch.setattr(host_routes.ringkeys, "rotate", AsyncMock(side_effect=lambda _, wanted: wanted))
+    monkeypatch.setattr(
+        host_routes.ringkeys, "rotate", AsyncMock(side_effect=lambda _cluster, _ring_file, wanted: wanted)
+    )
     assert await Site().ask("POST", "/v1/keys/rotate", body) == (200, {"leave_out": leave_out})
 
 
@@ -197,7 +198,7 @@ async def test_an_invitation_has_its_own_key_and_names_this_host_alone(monkeypat
 
 
 async def test_a_reload_that_fails_says_that_nothing_was_changed(monkeypatch):
-    async def broken(_):
+    async def broken(*_):
         raise ConfigError("wrong", "mend it")
 
     monkeypatch.setattr(host_routes, "reload", broken)
@@ -252,7 +253,7 @@ async def test_a_look_that_fails_is_no_line_of_the_audit_log():
 async def test_the_metrics_client_is_not_imported_in_the_loops_thread(monkeypatch, path):
     threads = {}
     imports = SimpleNamespace(import_module=lambda name: threads.update({name: threading.get_ident()}))
-    monkeypatch.setattr(routes.metrics, "importlib", imports)
+    monkeypatch.setattr(metrics, "importlib", imports)
     assert (await Site().ask("GET", path))[0] == 200
     assert threads["prometheus_client"] != threading.get_ident()
 

@@ -11,7 +11,6 @@ from meshd.api.routes import ROUTES
 from meshd.endpoints.detach import detach
 from meshd.errors import Forbidden, MeshdError
 from meshd.hosts import routes as host_routes
-from meshd.hosts.checksums import Offload
 from meshd.hosts.leave import Farewell
 from meshd.hosts.reload import Changed, Reloaded
 from meshd.http import errors as api_errors
@@ -40,11 +39,11 @@ def left(monkeypatch):
     """To leave and to reload takes a whole daemon: tests/lab."""
     left = []
 
-    async def leave(cluster):
+    async def leave(cluster, _):
         left.append(cluster)
         return Farewell([], [])
 
-    async def reload(_):
+    async def reload(*_):
         return Reloaded([Changed("log.level", "info", "debug")], [], [])
 
     monkeypatch.setattr(host_routes.leave, "leave", leave)
@@ -196,7 +195,7 @@ async def test_a_host_that_left_is_listed_for_a_while_longer_and_then_among_all_
 
 async def test_status_has_the_contracts_fields():
     site = Site()
-    site.cluster.part(Offload).devices = [
+    site.cluster.features.hosts.offload.devices = [
         Device("eth0", "ixgbe", ("tx-checksum-ip-generic",)),
         Device("vlan7", "", ()),
     ]
@@ -217,7 +216,7 @@ async def test_status_has_the_contracts_fields():
     assert found["digest"] == site.cluster.store.digest.hex()
     assert found["kernel"] == {"in_sync": True, "missing": 0, "stale": 0}
     assert found["keys"] == {"primary": "3f2a"}
-    result = {"result": "untested", "detail": site.cluster.part(Offload).detail(str)}
+    result = {"result": "untested", "detail": site.cluster.features.hosts.offload.detail(str)}
     assert found["offload"] == [
         {"device": "eth0", "driver": "ixgbe", "computes": "card", "features": ["tx-checksum-ip-generic"]}
         | result,
@@ -303,7 +302,7 @@ async def test_who_waits_for_an_endpoint_hears_which_hosts_have_not_said_that_th
     assert (await site.ask("GET", f"/v1/endpoints/reached/{'0' * 32}"))[0] == 404
 
     async def detached_meanwhile(endpoint):
-        await detach(site.cluster, endpoint)
+        await detach(site.cluster.features.endpoints.ctx, endpoint)
         return []
 
     site.cluster.reach.wait = detached_meanwhile
@@ -423,7 +422,7 @@ async def test_reload_tells_what_changed_and_a_wrong_file_is_an_error_that_names
         "changed": [{"key": "log.level", "before": "info", "after": "debug"}], "restart": [], "notes": [],
     }  # fmt: skip
 
-    async def broken(_):
+    async def broken(*_):
         raise errors.ConfigError("f: log.level: wrong")
 
     monkeypatch.setattr(host_routes, "reload", broken)
@@ -508,7 +507,7 @@ async def test_every_change_and_every_failed_change_is_one_line_without_the_body
 async def test_a_fault_of_ours_during_a_change_is_logged_too(monkeypatch):
     site = Site()
 
-    async def broken(_):
+    async def broken(*_):
         raise ZeroDivisionError
 
     monkeypatch.setattr(host_routes.leave, "leave", broken)

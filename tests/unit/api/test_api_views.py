@@ -51,9 +51,19 @@ async def test_a_networks_heirs_are_those_who_are_still_there():
 def test_a_kernel_with_too_much_in_it_is_not_in_sync_either():
     (host,) = World().hosts
     for kind in ("missing", "stale"):
-        assert status_of(host).kernel.in_sync
+        assert status_of(
+            host,
+            host.features.hosts.mtu_watch,
+            host.features.hosts.offload,
+            host.features.services.service_table,
+        ).kernel.in_sync
         host.reconciler.found[kind] = ["a row"]
-        assert not status_of(host).kernel.in_sync
+        assert not status_of(
+            host,
+            host.features.hosts.mtu_watch,
+            host.features.hosts.offload,
+            host.features.services.service_table,
+        ).kernel.in_sync
         host.reconciler.found[kind] = []
 
 
@@ -100,7 +110,11 @@ def test_status_counts_each_thing_in_its_own_field():
     one.endpoints[b"e" * 16] = Endpoint(b"n" * 16, others[0].me, "db", 2, (), bytes(6), "eth0")
     for lag_s in (0.25, 0.0015):
         one.lag.note(one.now(), lag_s)
-    found = shown(status_of(one))
+    found = shown(
+        status_of(
+            one, one.features.hosts.mtu_watch, one.features.hosts.offload, one.features.services.service_table
+        )
+    )
     assert found == found | {
         "cluster": {"id": one.cluster_id.hex(), "alive": 4, "suspect": 0, "failed": 2, "left": 1}, "ready": False, "health": ["full"], "join_refusal": None,
         "kernel": {"in_sync": False, "missing": 1, "stale": 2}, "loop": {"lag_ms": 1.5, "lag_worst_ms": 250},
@@ -183,10 +197,13 @@ async def test_its_own_host_knows_most_of_an_endpoint_and_one_without_its_networ
         ),
         (World().hosts[0], {"network": blue.id.hex(), "ips": ["10.1.0.2/32", "fd00::2/128"]}),
     ):
-        assert shown(views.EndpointView(host).show(made.id, made.endpoint)) == usual | differs
-        assert json.loads(await views.endpoints(host, views.EndpointFilter())) == [usual | differs] * len(
-            host.endpoints
+        assert (
+            shown(views.EndpointView(host, host.features.dns.resolver).show(made.id, made.endpoint))
+            == usual | differs
         )
+        assert json.loads(
+            await views.endpoints(host, host.features.dns.resolver, views.EndpointFilter())
+        ) == [usual | differs] * len(host.endpoints)
 
 
 async def test_an_attach_gives_the_ways_out_of_its_namespace_its_own_first():
@@ -208,7 +225,11 @@ async def test_an_attach_gives_the_ways_out_of_its_namespace_its_own_first():
         made.append(await attach(host, AttachRequest(f"n{number}", Netns(cookie, BOOT), f"eth{number}")))
     host.endpoints.pop(made[0].id)
     host.networks.pop(made[1].network.id)
-    plumb = views.EndpointView(host).attached(made[-1]._replace(warnings=("mind",))).plumb
+    plumb = (
+        views.EndpointView(host, host.features.dns.resolver)
+        .attached(made[-1]._replace(warnings=("mind",)))
+        .plumb
+    )
     assert [(way.ifname, way.version, way.gateway) for way in plumb.ways] == [
         ("eth5", 4, "10.5.0.1"), ("eth5", 6, "fd05::1"), ("eth4", 4, "10.4.0.1"), ("eth4", 6, "fd04::1"),
     ]  # fmt: skip
@@ -217,7 +238,8 @@ async def test_an_attach_gives_the_ways_out_of_its_namespace_its_own_first():
     routed = made[-1].network
     host.networks[routed.id] = replace(routed.body, driver="ipvlan", options={"mode": "l3"})
     assert [
-        (way.version, way.gateway) for way in views.EndpointView(host).attached(made[-1]).plumb.ways[:2]
+        (way.version, way.gateway)
+        for way in views.EndpointView(host, host.features.dns.resolver).attached(made[-1]).plumb.ways[:2]
     ] == [(4, None), (6, None)]
 
 
@@ -286,7 +308,7 @@ async def test_a_long_list_is_in_order_and_without_what_goes_in_the_loops_turns(
 
     with monkeypatch.context() as patch:
         patch.setattr(trio.lowlevel, "checkpoint", others_have_a_turn)
-        listed = json.loads(await views.endpoints(host, views.EndpointFilter()))
+        listed = json.loads(await views.endpoints(host, host.features.dns.resolver, views.EndpointFilter()))
     assert [each["id"][:2] for each in listed] == ["c8", "04", "02", "03", "01", "05"]
 
 
@@ -333,6 +355,10 @@ async def test_networks_are_listed_by_name_with_all_their_subnets():
 def test_a_host_that_is_only_suspected_has_not_failed():
     one, two = World(2).hosts
     one.members[two.me].suspicion = SimpleNamespace()
-    db = views.EndpointView(one).show(b"e" * 16, Endpoint(b"n" * 16, two.me, "db", 2, (), bytes(6), "eth0"))
-    counts = status_of(one).cluster
+    db = views.EndpointView(one, one.features.dns.resolver).show(
+        b"e" * 16, Endpoint(b"n" * 16, two.me, "db", 2, (), bytes(6), "eth0")
+    )
+    counts = status_of(
+        one, one.features.hosts.mtu_watch, one.features.hosts.offload, one.features.services.service_table
+    ).cluster
     assert (db.state, counts.alive, counts.suspect, counts.failed) == ("up", 1, 1, 0)

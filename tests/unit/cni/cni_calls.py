@@ -46,7 +46,7 @@ class Runtime:
     ``routes``: what the executable sees in the namespace."""
 
     def __init__(self, cluster, run_dir):
-        self.cni = Cni(cluster, cluster.features.kubernetes.enforcer, run_dir)
+        self.cni = Cni(cluster.features.cni.ctx, run_dir)
         self.link, self.addresses, self.routes = b"", b"", b""
         self.cookie, self.turn, self.pid = 7, 1, 0
         self.own_sockets = b""  # whose sockets are the container's own: not asked yet

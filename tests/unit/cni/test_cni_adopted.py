@@ -4,7 +4,6 @@ import pytest
 from msgspec.structs import replace
 
 from meshd.endpoints.adopt import adopt
-from meshd.endpoints.adoption import Adoption
 from meshd.model import Key, Kind
 from meshd.networks import networks
 from meshd.networks.update import changed
@@ -23,7 +22,7 @@ async def adopted(host, runtime):
     (id_,) = host.attachments
     host.store.drop(Key(Kind.ATTACHMENT, id_))
     del host.attachments[id_]
-    await adopt(host)
+    await adopt(host.features.endpoints.ctx)
     return told
 
 
@@ -85,7 +84,7 @@ async def test_a_check_claims_its_own_among_several_by_any_of_its_addresses(host
     for id_ in ids:
         host.store.drop(Key(Kind.ATTACHMENT, id_))
         del host.attachments[id_]
-    await adopt(host)
+    await adopt(host.features.endpoints.ctx)
     endpoint = host.endpoints[ids[which]]
     runtime.link = link_answer(endpoint.mac)
     runtime.addresses = address_dump((bytes((192, 168, 9, 9)), 24), (endpoint.ips[1], 64))
@@ -107,7 +106,7 @@ async def test_gc_spares_what_runs_under_an_old_record_while_it_lists_a_containe
 ):
     """A restored backup names c0 and c1. One of them was replaced by ``new``, which asked for its address."""
     *running, ended = await several(host, runtime)
-    host.part(Adoption).inherited = dict(host.attachments)
+    host.features.endpoints.adoption.inherited = dict(host.attachments)
     del host.kernel.links[host.attachments[ended].host_if]
     runtime.cookie += 1
     await runtime.call("ADD", container="later")
@@ -118,14 +117,14 @@ async def test_gc_spares_what_runs_under_an_old_record_while_it_lists_a_containe
 
 async def test_gc_spares_nothing_where_each_listed_container_has_a_record(host, runtime):
     first, *_ = await several(host, runtime)
-    host.part(Adoption).inherited = dict(host.attachments)
+    host.features.endpoints.adoption.inherited = dict(host.attachments)
     await runtime.call("GC", {"cni.dev/valid-attachments": [{"containerID": "c0", "ifname": "eth0"}]})
     assert [*host.attachments] == [first]
 
 
 async def test_gc_does_not_spare_an_endpoint_that_was_attached_anew_since_the_start(host, runtime):
     await several(host, runtime)
-    host.part(Adoption).inherited = {
+    host.features.endpoints.adoption.inherited = {
         id_: replace(at, owner="cni/blue/old/eth0") for id_, at in host.attachments.items()
     }
     await runtime.call("GC", {"cni.dev/valid-attachments": [{"containerID": "new", "ifname": "eth0"}]})

@@ -529,7 +529,7 @@ async def test_the_socket_answers_nothing_but_the_executables_request(runtime, m
 
 async def test_changes_refusals_faults_and_queued_requests_are_logged(host, runtime, tmp_path):
     log = CapturingLogger()
-    runtime.cni = Cni(host, host.features.kubernetes.enforcer, tmp_path, log=log)
+    runtime.cni = Cni(host.features.cni.ctx, tmp_path, log=log)
     (tmp_path / "cni-del/1").write_bytes(b"rubbish")
     for command in ("ADD", "STATUS", "DEL", "CHECK", "GC"):
         await runtime.code(command, {"cni.dev/valid-attachments": []})

@@ -4,7 +4,6 @@ import pytest
 
 from meshd.cni.config import VERSIONS
 from meshd.errors import KernelError
-from meshd.hosts.own_record import OwnRecord
 from meshd.networks import networks
 from meshd.plan import names
 from meshd.plan.changes.ops import PutLink, SetFirewall
@@ -152,7 +151,7 @@ async def test_what_only_keeps_new_containers_away_does_not_have_kubelet_evict_t
     host.alarms.suspend_allocation("its state was lost")
     assert (await runtime.code("STATUS"))[0] == 0
     host.alarms.resume_allocation()
-    await host.part(OwnRecord).drain(True)
+    await host.features.hosts.own_record.drain(True)
     assert (await runtime.code("ADD", container="c2"))[0] == 11
     assert (await runtime.code("STATUS"))[0] == 0
 

@@ -47,7 +47,10 @@ async def traced(site, *arguments, **fields):
 )
 async def test_a_success_without_a_probe_names_the_command_that_sends_one(site, target, port, udp, command):
     for name, ports in (("shop", "80"), ("logs", "514:5140/udp")):
-        await manage.create(site.one, ServiceRequest("blue", name, selector=("app=web",), ports=(ports,)))
+        await manage.create(
+            site.one.features.services.ctx,
+            ServiceRequest("blue", name, selector=("app=web",), ports=(ports,)),
+        )
     host = text_ip(site.one.hosts[site.one.me].vtep)
     found = await traced(site, target.format(host=host), port, udp=udp)
     assert (found.ok, found.remedy) == (True, PROOF + command.format(host=host))

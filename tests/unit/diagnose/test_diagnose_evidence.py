@@ -177,7 +177,7 @@ async def test_without_a_watch_a_host_tells_what_it_knows_and_sends_no_probe(aut
     assert (two.measure.wanted, probes) == ([one.me], [])
     assert trio.current_time() < 1
     two.world.heal()
-    await detach(one, bytes.fromhex(web.id))
+    await detach(one.features.endpoints.ctx, bytes.fromhex(web.id))
     assert (await evidence.look(two, asked)).versions == {db.id: (2**50, 6)}
 
 

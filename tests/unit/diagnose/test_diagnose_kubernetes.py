@@ -30,7 +30,7 @@ async def nodes(count=1):
     await create_network(hosts[0], NetworkRequest("pods", options={"kubernetes": "yes"}))
     for host in hosts:
         host.bridge_netfilter = True
-        await hostaccess.keep_all(host)
+        await hostaccess.keep_all(host.features.endpoints.ctx)
     return hosts
 
 

@@ -17,7 +17,7 @@ async def host_with_web(**network):
     (host,) = World(1).hosts
     await create_network(host, NetworkRequest("blue", **network))
     await attach(host, AttachRequest("blue", Netns(7, BOOT, "/p"), name="web"))
-    await host.part(server.Resolver).directory.load()
+    await host.features.dns.resolver.directory.load()
     return host
 
 

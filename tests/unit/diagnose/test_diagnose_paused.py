@@ -5,7 +5,6 @@ import pytest
 from meshd.diagnose import paused, services
 from meshd.diagnose.facts import Reply, Step, Survey, Verdict
 from meshd.diagnose.trace import TraceRequest
-from meshd.docker.containernames import ContainerNames
 from meshd.docker.engine import ContainerFacts
 from meshd.model import UNKNOWN_NETNS
 from meshd.services import manage
@@ -35,7 +34,7 @@ async def hosts():
 async def pause(host, *, undo=False):
     """Report the container shop-1, whose endpoint got the name web from a driver option."""
     facts = ContainerFacts("e1") if undo else ContainerFacts("e1", health="paused", paused="shop-1")
-    await host.part(ContainerNames).describer.apply([facts])
+    await host.features.docker.container_names.describer.apply([facts])
 
 
 def web(host):
@@ -107,9 +106,9 @@ async def test_doctor_lists_only_this_hosts_paused_containers(hosts):
 )
 async def test_an_unhealthy_backend_leads_to_dockers_health_log(hosts, container, ending):
     one, two = hosts
-    await manage.create(one, ServiceRequest(network="blue", name="web", ports=("80",)))
+    await manage.create(one.features.services.ctx, ServiceRequest(network="blue", name="web", ports=("80",)))
     facts = ContainerFacts("e1", health="unhealthy", unhealthy=container)
-    await two.part(ContainerNames).describer.apply([facts])
+    await two.features.docker.container_names.describer.apply([facts])
     request = TraceRequest("app", "web")
     found = await paused.review(one, request, await services.diagnose(one, request))
     assert found.remedy.startswith("on host2, repair web")

@@ -118,7 +118,9 @@ async def test_a_services_published_port_leads_to_its_backends(monkeypatch, name
         await attach(host, AttachRequest("blue", Netns(number, BOOT, "/p"), name=endpoint))
     with monkeypatch.context() as patch:
         patch.setattr(queries, "ask", REAL_ASK)
-        await manage.create(site.one, ServiceRequest("blue", name, ("80:8000",), published=("7000:80",)))
+        await manage.create(
+            site.one.features.services.ctx, ServiceRequest("blue", name, ("80:8000",), published=("7000:80",))
+        )
     assert (await traced(site, 7000, REFUSED, Seen(FORWARDED), "refused")).verdict.startswith(verdict)
 
 
@@ -134,7 +136,10 @@ async def test_a_range_on_a_hosts_further_address_is_traced_from_containers_and_
 
     monkeypatch.setattr(queries, "ask", ask)
     published = ("198.51.100.0/24:7000-7009:80-89",)
-    await manage.create(site.one, ServiceRequest("blue", "db", ("80-89:8000-8009",), published=published))
+    await manage.create(
+        site.one.features.services.ctx,
+        ServiceRequest("blue", "db", ("80-89:8000-8009",), published=published),
+    )
     site.answers["host2", LOOK] = Facts(answer="refused")
     found = await services.diagnose(site.one, TraceRequest("web", "198.51.100.7", 7003, REFUSED))
     assert found.verdict.startswith("host2 forwards port 7003 to port 8003 of service db, but")

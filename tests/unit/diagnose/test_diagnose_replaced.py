@@ -11,7 +11,6 @@ from meshd.model import Kind, Version
 from meshd.networks.networks import create_network
 from meshd.networks.removal import remove_network
 from meshd.networks.update import NetworkUpdate, update_network
-from meshd.policy.editor import Editor
 from meshd.services import manage
 from meshd.services.spec import ServiceRequest, ServiceUpdate
 from meshd.state import edits
@@ -27,20 +26,22 @@ async def name(host, on):
 
 
 async def service(host, on):
-    await manage.update(host, "blue/web", ServiceUpdate(ports=("443" if on else "81",)))
+    await manage.update(host.features.services.ctx, "blue/web", ServiceUpdate(ports=("443" if on else "81",)))
 
 
 async def label(host, on):
-    await update_network(host, "blue", NetworkUpdate(labels={"on": str(on)}))
+    await update_network(
+        host, host.features.networks.grant_requests, "blue", NetworkUpdate(labels={"on": str(on)})
+    )
 
 
 async def rule(host, on):
-    editor = host.part(Editor)
+    editor = host.features.policy.editor
     await (editor.allow("blue", "a", "b", ()) if on else editor.remove(next(editor.entries())[0].hex()))
 
 
 async def isolation(host, on):
-    await host.part(Editor).isolate("blue", "*", ingress=True, egress=False, audit=False, reject=on)
+    await host.features.policy.editor.isolate("blue", "*", ingress=True, egress=False, audit=False, reject=on)
 
 
 EDITS = {
@@ -57,7 +58,7 @@ async def split(edit):
     world = World(2)
     one, two = world.hosts
     await create_network(one, NetworkRequest("blue"))
-    await manage.create(one, ServiceRequest("blue", "web", ports=("80",)))
+    await manage.create(one.features.services.ctx, ServiceRequest("blue", "web", ports=("80",)))
     await edit(one, True)
     world.time += 10
     world.cut_off.add(two.me)
@@ -65,7 +66,7 @@ async def split(edit):
 
 
 async def told(host):
-    await host.part(Notices).review()
+    await host.features.diagnose.notices.review()
     return [alarm.summary for alarm in host.alarms.active() if alarm.kind is REPLACED]
 
 
@@ -151,7 +152,7 @@ async def test_an_edit_is_reported_if_its_network_was_removed_in_ignorance(edit,
 
 
 async def remove_service(host, _):
-    await manage.remove(host, "blue/web")
+    await manage.remove(host.features.services.ctx, "blue/web")
 
 
 @pytest.mark.parametrize("edit", [service, remove_service, label, rule])
@@ -162,8 +163,8 @@ async def test_an_edit_of_a_twin_is_reported_if_the_merge_did_not_know_it(edit, 
     await create_network(one, NetworkRequest("blue"))
     keeper = await create_network(one, NetworkRequest("keeper"))
     for network in ("blue", "keeper"):
-        await manage.create(one, ServiceRequest(network, "web", ports=("80",)))
-        await one.part(Editor).allow(network, "a", "b", ())
+        await manage.create(one.features.services.ctx, ServiceRequest(network, "web", ports=("80",)))
+        await one.features.policy.editor.allow(network, "a", "b", ())
     world.time += 10
     world.cut_off.add(late.me)
     await edit(late, False)
@@ -177,7 +178,7 @@ async def test_an_edit_of_a_twin_is_reported_if_the_merge_did_not_know_it(edit, 
 @pytest.mark.remedy("change-replaced")
 async def test_a_loss_is_reported_across_a_restart_until_it_is_dismissed(autojump_clock):
     world, one, two = await split(service)
-    await manage.remove(two, "web")
+    await manage.remove(two.features.services.ctx, "web")
     world.time += 5
     await service(one, False)
     world.heal()

@@ -57,7 +57,7 @@ async def test_of_several_endpoints_of_one_name_the_one_on_the_same_network_is_m
 @pytest.mark.parametrize("names", [("a", "c"), ("c", "a")])
 async def test_the_hint_says_where_and_when_an_endpoint_was_removed(names):
     host = await cluster()
-    await detach_all(host, [bytes.fromhex((await ends(host, "c", "b")).source.id)])
+    await detach_all(host.features.endpoints.ctx, [bytes.fromhex((await ends(host, "c", "b")).source.id)])
     with pytest.raises(NotFound, match="no endpoint 'c'") as removed:
         await ends(host, *names)
     assert removed.value.hint.startswith("its endpoint on host1 was removed from network green at 1970-01-01")

@@ -2,7 +2,7 @@
 
 import pytest
 
-from meshd.dns.records import NAME_MAX, RecordRequest, StaticNames, add, read_name, remove
+from meshd.dns.records import NAME_MAX, RecordRequest, add, read_name, remove
 from meshd.errors import BadRequest, NotFound
 from meshd.model import Kind
 from tests.support.single import cluster
@@ -56,9 +56,9 @@ async def test_a_name_of_two_addresses_keeps_the_one_that_is_left(cluster):
     said = []
     for change, ip in ((add, one), (add, two), (remove, one), (add, one), (remove, two), (remove, one)):
         await (change(cluster, RecordRequest("web", ip)) if change is add else remove(cluster, "web", ip))
-        said.append([packed[-1] for packed in cluster.part(StaticNames).get("web", ())])
+        said.append([packed[-1] for packed in cluster.features.dns.static_names.get("web", ())])
     assert said == [[8], [8, 9], [9], [9, 8], [8], []]
-    assert cluster.part(StaticNames) == {}
+    assert cluster.features.dns.static_names == {}
 
 
 def test_the_longest_name_still_fits_behind_our_domain():

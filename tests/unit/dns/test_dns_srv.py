@@ -11,7 +11,6 @@ from meshd.networks import networks
 from meshd.services import drain, manage
 from meshd.services.dnsnames import DnsNames
 from meshd.services.spec import ServiceRequest
-from meshd.services.table import ServiceTable
 from meshd.state.names import Names
 from meshd.state.networks.request import NetworkRequest
 from meshd.state.readiness import Reach
@@ -27,13 +26,22 @@ class Site:
         self.network = await networks.create_network(self.host, NetworkRequest("blue", "overlay", (subnet,)))
         self.backends = [await attach(host, ask(name="web")) for host in (self.host, other)]
         self.ips = [str(ip_address(each.endpoint.ips[0])) for each in self.backends]
-        await manage.create(self.host, ServiceRequest("blue", "web", ("80:8000", "53:5353/udp")))
+        await manage.create(
+            self.host.features.services.ctx, ServiceRequest("blue", "web", ("80:8000", "53:5353/udp"))
+        )
         return self
 
     def ask(self, name, kind=message.SRV, on=None):
         """Return the answer's records, or its code if it has none, or None if the query is relayed."""
         host = self.host
-        zone = Zone(Names(), host.endpoints, host.networks, {}, Reach(), DnsNames(host.part(ServiceTable)))
+        zone = Zone(
+            Names(),
+            host.endpoints,
+            host.networks,
+            {},
+            Reach(),
+            DnsNames(host.features.services.service_table),
+        )
         if (found := zone.answer(name, kind, Client((self.network.id,) if on is None else on))) is None:
             return None
         query = dns.message.make_query(name, kind).to_wire()
@@ -58,7 +66,13 @@ async def test_each_record_leads_to_one_backend_and_its_own_port(subnet, kind):
 async def test_a_draining_backend_loses_its_record_but_its_name_still_resolves():
     site, name = await Site().build(), "_80._tcp.web.blue.mesh.internal"
     before = site.ask(name)
-    await drain.set_draining(site.host, site.backends[0].id, draining=True)
+    await drain.set_draining(
+        site.host,
+        site.host.features.endpoints.propagation,
+        site.host.features.services.data_plane,
+        site.backends[0].id,
+        draining=True,
+    )
     assert [*map(site.resolve, site.ask(name))] == [(site.ips[1], 8000)]
     assert {site.resolve(record)[0] for record in before} == {*site.ips}
 

@@ -38,7 +38,7 @@ class Engine:
         cluster.kernel.lan = FakeLan(cluster)
         cluster.background = trio.lowlevel.spawn_system_task
         self.log = Log()
-        self.api = CnmApi(cluster, Access(OWN, None), log=self.log)
+        self.api = CnmApi(cluster.features.docker.ctx, Access(OWN, None), log=self.log)
         self.status = 0
 
     async def post(self, method, body=None, peer=ROOT):

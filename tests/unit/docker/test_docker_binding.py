@@ -5,8 +5,8 @@ import trio
 import trio.testing
 from msgspec.structs import replace
 
+from meshd.docker import binding
 from meshd.docker.binding import (
-    bind,
     bound,
     ensure,
     ensure_subnet,
@@ -26,6 +26,10 @@ from tests.unit.docker.dockerd import EP, EP2, NET, NET2, Engine, blue, site
 V4, V6 = Subnet("10.1.0.0/20", "10.1.0.1"), Subnet("fd00:1::/64", "fd00:1::1")
 BOTH = (V4.cidr, V6.cidr)
 NAMED, BY_SUBNET = CreateArguments(NET, {"network": "blue"}, ()), CreateArguments(NET, {}, (V4,))
+
+
+async def bind(host, wanted):
+    return await binding.bind(host.features.endpoints.ctx, host.features.networks.cluster_lock, wanted)
 
 
 @pytest.fixture
@@ -59,7 +63,7 @@ async def test_a_network_that_differs_takes_a_removed_ones_place_only_when_docke
     await remove_network(host, "blue")
     new = await blue(host, **{"subnets": BOTH} | other)
     keep_all_aux(host)
-    assert unsigned(await ensure_subnet(host, V4.cidr)) == new
+    assert unsigned(await ensure_subnet(host, host.features.networks.cluster_lock, V4.cidr)) == new
     with pytest.raises(NotFound, match="was removed"):
         network_of(host, NET)
     await bind(host, replace(NAMED, options={"network": new.body.name}))
@@ -103,10 +107,13 @@ async def test_docker_networks_of_one_subnet_share_a_network_that_goes_with_the_
         for docker_id in (NET, NET2):
             nursery.start_soon(bind, host, replace(BY_SUBNET, docker_id=docker_id))
     shared = network_of(host, NET)
-    assert (bound(host, NET).network, unsigned(await ensure_subnet(host, "10.9.0.0/24"))) == (b"", apart)
-    await unbind(host, NET)
+    assert (
+        bound(host, NET).network,
+        unsigned(await ensure_subnet(host, host.features.networks.cluster_lock, "10.9.0.0/24")),
+    ) == (b"", apart)
+    await unbind(host, host.features.endpoints.ctx, NET)
     assert [*host.networks] == [apart.id, own.id, shared.id]
-    await unbind(host, NET2)
+    await unbind(host, host.features.endpoints.ctx, NET2)
     assert [*host.networks] == [apart.id, own.id]
 
 
@@ -115,15 +122,20 @@ async def test_a_network_is_made_anew_once_and_not_after_docker_has_removed_it(h
     async def second():
         if first is unbind:
             with pytest.raises(NotFound):
-                await ensure(host, NET)
+                await ensure(host, host.features.networks.cluster_lock, NET)
         else:
-            await ensure(host, NET)
+            await ensure(host, host.features.networks.cluster_lock, NET)
 
     await remove_network(host, (await bind(host, BY_SUBNET)).id.hex())
     written = len(host.disk.batches)
     async with trio.open_nursery() as nursery, host.locks.docker:
-        for call in ((first, host, NET), (second,)):
-            nursery.start_soon(*call)
+        for call in (
+            (lambda: ensure(host, host.features.networks.cluster_lock, NET))
+            if first is ensure
+            else (lambda: unbind(host, host.features.endpoints.ctx, NET)),
+            second,
+        ):
+            nursery.start_soon(call)
             await trio.testing.wait_all_tasks_blocked()
         assert len(host.disk.batches) == written
     assert len(host.networks) == (first is ensure)
@@ -132,7 +144,7 @@ async def test_a_network_is_made_anew_once_and_not_after_docker_has_removed_it(h
 async def test_a_container_does_not_wait_for_another_docker_network(host):
     item = await bind(host, BY_SUBNET)
     async with host.locks.docker:
-        assert unsigned(await ensure(host, NET)) == item
+        assert unsigned(await ensure(host, host.features.networks.cluster_lock, NET)) == item
 
 
 async def test_of_networks_with_one_subnet_the_one_in_use_here_is_taken_or_else_the_lower_id():
@@ -175,7 +187,7 @@ async def test_any_subnet_of_any_docker_network_has_it_made_anew_and_a_part_does
     await blue(host)
     assert network_of(host, NET) is None
     await remove_network(host, "blue")
-    assert (await ensure_subnet(host, V6.cidr)).body.subnets == (V4, V6)
+    assert (await ensure_subnet(host, host.features.networks.cluster_lock, V6.cidr)).body.subnets == (V4, V6)
 
 
 async def test_all_lans_that_have_a_subnet_are_named(host):
@@ -196,7 +208,7 @@ async def test_all_aux_addresses_of_all_docker_networks_are_kept_over_a_restart_
     keep_all_aux(host)
     for docker_id, kept in ((NET, 4), (NET2, 2)):
         assert [*free_counts(host).values()] == [kept, kept], "as indices and as single addresses"
-        await unbind(host, docker_id)
+        await unbind(host, host.features.endpoints.ctx, docker_id)
     assert free_counts(host) == {}
 
 
@@ -204,5 +216,5 @@ async def test_all_that_docker_forgot_goes_with_its_network():
     engine = await site()
     for endpoint in (EP, EP2):
         await engine.run(endpoint)
-    await unbind(engine.cluster, NET)
+    await unbind(engine.cluster, engine.cluster.features.endpoints.ctx, NET)
     assert engine.endpoints() == []

@@ -9,8 +9,7 @@ from meshd.endpoints.detach import detach
 from meshd.errors import BadRequest
 from meshd.model import UNKNOWN_NETNS, text_mac
 from meshd.services import labelspec
-from meshd.services.declared import NOT_APPLIED, Declared
-from meshd.services.table import ServiceTable
+from meshd.services.declared import NOT_APPLIED
 from meshd.state import compose
 from tests.support.attaching import ask, made
 from tests.support.world import World, attach
@@ -32,7 +31,7 @@ class Container:
         await self.describer.apply(
             [ContainerFacts(each, "shop-1", labels=labels, health=health) for each in self.ids]
         )
-        await self.host.part(Declared).apply()
+        await self.host.features.services.declared.apply()
 
     def __getitem__(self, network):
         return self.host.endpoints[self.ids[network]]
@@ -48,7 +47,10 @@ async def host():
 
 
 def services(host):
-    return {(host.networks[each.network].name, each.name): each for each in host.part(ServiceTable).values()}
+    return {
+        (host.networks[each.network].name, each.name): each
+        for each in host.features.services.service_table.values()
+    }
 
 
 async def test_container_labels_join_those_of_the_driver_options_and_end_the_wait(host):
@@ -75,7 +77,7 @@ async def test_a_label_without_effect_is_reported_while_its_container_runs(host,
     await container.has(labels)
     assert problem in host.alarms[BAD_LABEL.code]
     assert (container["front"].name, container["front"].labels_pending) == ("shop-1", pending)
-    await detach(host, container.ids["front"])
+    await detach(host.features.endpoints.ctx, container.ids["front"])
     container.describer.review()
     assert not host.alarms.is_active(BAD_LABEL)
 
@@ -111,7 +113,7 @@ async def test_one_label_creates_the_service_on_each_network_and_publishes_it_on
         ("back", "web"): (),
         ("front", "web"): ("8080:80/tcp",),
     }
-    assert all(host.part(ServiceTable).selecting(id_) for id_ in container.ids.values())
+    assert all(host.features.services.service_table.selecting(id_) for id_ in container.ids.values())
 
 
 async def test_a_one_off_container_is_no_backend(host):
@@ -129,10 +131,10 @@ async def test_a_service_that_cannot_be_created_is_reported_and_tried_again(host
     assert services(host) == {}
     host.alarms.clear(doubt)
     host.disk.full = True
-    await host.part(Declared).apply()
+    await host.features.services.declared.apply()
     assert "cannot create service web: the disk is full" in host.alarms[NOT_APPLIED.code]
     host.disk.full = False
-    await host.part(Declared).apply()
+    await host.features.services.declared.apply()
     assert [*services(host)] == [("front", "web")]
     assert not host.alarms.is_active(NOT_APPLIED)
 

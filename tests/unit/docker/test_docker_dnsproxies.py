@@ -6,16 +6,13 @@ import dns.message
 import dns.rcode
 import pytest
 
-from meshd.dns.server import Resolver
 from meshd.docker import dnsproxies
-from meshd.docker.dnsproxies import DnsProxies
 from meshd.docker.sandboxes import Sandbox
 from meshd.endpoints.request import AttachRequest, Netns
 from meshd.model import UNKNOWN_NETNS
 from meshd.networks import networks
 from meshd.services import manage
 from meshd.services.spec import ServiceRequest
-from meshd.services.table import ServiceTable
 from meshd.state.networks.request import NetworkRequest
 from tests.support.cluster import BOOT
 from tests.support.world import World, attach
@@ -48,8 +45,8 @@ async def test_who_answers(autojump_clock, internal, networks_seen, forwarders, 
     )
     request = AttachRequest("blue", Netns(UNKNOWN_NETNS, BOOT), "eth", name="db")
     made = await attach(cluster, request, f"docker/{NET}/{'e' * 64}")
-    await cluster.part(Resolver).directory.load()
-    proxies = cluster.part(DnsProxies)
+    await cluster.features.dns.resolver.directory.load()
+    proxies = cluster.features.docker.container_names.proxies
     container = dnsproxies._Container("key", proxies)
     container.endpoints, container.forwarders = frozenset([made.id]), forwarders
     if networks_seen is not None:
@@ -65,7 +62,10 @@ BACKEND = {"app": "api"}
 async def run(cluster, name, labels, dockers_names):
     """Attach a container to blue, and tell the proxies what Docker knows about it."""
     request = AttachRequest("blue", Netns(UNKNOWN_NETNS, BOOT), "eth", name=name, labels=labels)
-    made, proxies = await attach(cluster, request, f"docker/{NET}/{name}"), cluster.part(DnsProxies)
+    made, proxies = (
+        await attach(cluster, request, f"docker/{NET}/{name}"),
+        cluster.features.docker.container_names.proxies,
+    )
     proxies._containers[name] = dnsproxies._Container(name, proxies)
     proxies._containers[name].endpoints = frozenset([made.id])
     proxies.sandboxes.put(Sandbox(name, name, dockers_names))
@@ -73,8 +73,8 @@ async def run(cluster, name, labels, dockers_names):
 
 
 async def address_for(cluster, caller, name):
-    await cluster.part(Resolver).directory.load()
-    container = cluster.part(DnsProxies)._containers[caller]
+    await cluster.features.dns.resolver.directory.load()
+    container = cluster.features.docker.container_names.proxies._containers[caller]
     reply = await container.reply(dns.message.make_query(name, "A").to_wire(), tcp=False)
     return reply and ip_address(dns.message.from_wire(reply).answer[0][0].address).packed
 
@@ -96,8 +96,10 @@ async def address_for(cluster, caller, name):
 async def test_a_service_takes_its_name_from_local_containers(name, labels, shared, caller, is_service):
     (cluster,) = World().hosts
     await networks.create_network(cluster, NetworkRequest("blue", "overlay", ("10.1.0.0/24",)))
-    created = await manage.create(cluster, ServiceRequest("blue", "api", ("80:8000",), ("app=api",)))
-    service = cluster.part(ServiceTable)[created.id]
+    created = await manage.create(
+        cluster.features.services.ctx, ServiceRequest("blue", "api", ("80:8000",), ("app=api",))
+    )
+    service = cluster.features.services.service_table[created.id]
     await run(cluster, "cron", SHOP, {shared: []})
     await run(cluster, "beside", labels, {shared: ["beside", "api", "api.blue"]})
     assert await address_for(cluster, caller, name) == (service.ips[0] if is_service else DOCKER)

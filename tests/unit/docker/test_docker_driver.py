@@ -16,7 +16,6 @@ from meshd.docker.ports import PORTS
 from meshd.endpoints import amend, reserved
 from meshd.endpoints.abandoned import JOINED_GRACE_S, Abandoned
 from meshd.errors import KernelError
-from meshd.hosts.own_record import OwnRecord
 from meshd.http.credentials import Peer
 from meshd.kernel.host.sockets import Listener
 from meshd.model import Kind, text_ip
@@ -634,10 +633,10 @@ async def test_an_address_whose_endpoint_never_comes_is_free_again():
     pool = engine.pools[NET, 4]
     first = await engine.well("IpamDriver.RequestAddress", {"PoolID": pool})
     assert first["Address"] == "10.1.0.2/20"
-    reserved.expire(engine.cluster, engine.cluster.now())
+    reserved.expire(engine.cluster, engine.cluster.features.endpoints.adoption, engine.cluster.now())
     assert len(engine.cluster.locks.reserved) == 1
     engine.cluster.world.time += reserved.RESERVED_S
-    reserved.expire(engine.cluster, engine.cluster.now())
+    reserved.expire(engine.cluster, engine.cluster.features.endpoints.adoption, engine.cluster.now())
     assert engine.cluster.locks.reserved == {}
     assert free_counts(engine.cluster) == {}
     assert (await engine.well("IpamDriver.RequestAddress", {"PoolID": pool}))["Address"] == "10.1.0.2/20"
@@ -719,7 +718,7 @@ async def test_housekeeping_asks_for_a_peer_again_once_its_runtime_has_said_that
     engine = await site()
     await engine.run(EP)
     (id_,), here = engine.cluster.endpoints, set()
-    abandoned = Abandoned(engine.cluster)
+    abandoned = Abandoned(engine.cluster.features.endpoints.ctx)
     (attachment,) = engine.cluster.attachments.values()
     engine.cluster.kernel.links_exist = lambda names: {name for name in names if name in here}
     assert await abandoned.find() == []
@@ -735,7 +734,7 @@ async def test_a_peer_is_looked_for_also_where_the_disk_refused_the_end_of_its_e
     """Docker forgets an endpoint whatever DeleteEndpoint answers: nobody asks for its end again."""
     engine = await site()
     await engine.run(EP)
-    (id_,), abandoned = engine.cluster.endpoints, Abandoned(engine.cluster)
+    (id_,), abandoned = engine.cluster.endpoints, Abandoned(engine.cluster.features.endpoints.ctx)
     engine.cluster.kernel.links_exist = lambda _names: set()
     await abandoned.find()
     engine.cluster.world.time += config.VANISHED_GRACE_S
@@ -752,7 +751,7 @@ async def test_a_peer_is_looked_for_also_where_the_disk_refused_the_end_of_its_e
 async def test_a_container_that_starts_slowly_keeps_its_veth_until_docker_gives_up():
     engine = await site()
     await engine.run(EP)
-    (id_,), abandoned = engine.cluster.endpoints, Abandoned(engine.cluster)
+    (id_,), abandoned = engine.cluster.endpoints, Abandoned(engine.cluster.features.endpoints.ctx)
     engine.cluster.kernel.links_exist = set  # Docker has not moved it yet
     await abandoned.find()
     engine.cluster.world.time += 2 * config.VANISHED_GRACE_S
@@ -765,7 +764,11 @@ async def test_a_container_that_starts_slowly_keeps_its_veth_until_docker_gives_
 async def test_a_peer_that_nobody_took_is_found_after_the_grace_however_the_wall_clock_jumps(jump_ms):
     engine = await site()
     await engine.run(EP)
-    (id_,), cluster, abandoned = engine.cluster.endpoints, engine.cluster, Abandoned(engine.cluster)
+    (id_,), cluster, abandoned = (
+        engine.cluster.endpoints,
+        engine.cluster,
+        Abandoned(engine.cluster.features.endpoints.ctx),
+    )
     cluster.kernel.links_exist = set
     wall_ms = cluster.wall_ms
     cluster.wall_ms = lambda: wall_ms() + jump_ms
@@ -778,7 +781,7 @@ async def test_a_peer_that_nobody_took_is_found_after_the_grace_however_the_wall
 
 async def test_a_host_that_drains_gives_docker_no_address():
     engine = await site()
-    await engine.cluster.part(OwnRecord).drain(True)
+    await engine.cluster.features.hosts.own_record.drain(True)
     assert "draining" in await engine.refused("IpamDriver.RequestAddress", {"PoolID": engine.pools[NET, 4]})
     assert free_counts(engine.cluster) == {}
 

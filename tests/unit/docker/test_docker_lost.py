@@ -5,7 +5,6 @@ from msgspec.structs import replace
 
 from meshd.docker import binding, driver
 from meshd.docker.protocol import Addresses, CreateEndpoint, OfEndpoint
-from meshd.endpoints.adoption import Adoption
 from meshd.endpoints.request import AttachRequest, Netns
 from meshd.networks.networks import create_network
 from meshd.state.networks.request import NetworkRequest
@@ -25,7 +24,7 @@ async def host():
 
 @pytest.mark.parametrize("given", [{"Address": "10.2.0.9/24"}, {"AddressIPv6": "fd00:2::9/64"}], ids=str)
 async def test_a_new_container_finds_its_network_again_by_an_address_of_either_family(host, given):
-    await driver.create_endpoint(host, CreateEndpoint("d0c", "e1", Addresses(**given)))
+    await driver.create_endpoint(host.features.docker.ctx, CreateEndpoint("d0c", "e1", Addresses(**given)))
     assert binding.network_of(host, "d0c").body.name == "red"
     assert [host.networks[each.network].name for each in host.endpoints.values()] == ["red"]
 
@@ -39,6 +38,8 @@ async def test_of_a_backups_endpoints_all_are_released_that_docker_has_put_back(
             owner=binding.owner("other" if spared == "another network's" else "d0c", id_.hex()),
             netns_path="" if spared == "not joined" else "docker:/x",
         )
-    host.part(Adoption).inherited = {} if spared == "attached since the start" else dict(host.attachments)
-    await driver.delete_endpoint(host, OfEndpoint("d0c", "lost"))
+    host.features.endpoints.adoption.inherited = (
+        {} if spared == "attached since the start" else dict(host.attachments)
+    )
+    await driver.delete_endpoint(host.features.docker.ctx, OfEndpoint("d0c", "lost"))
     assert [*host.endpoints] == (ids if spared else [])

@@ -36,7 +36,7 @@ class Site:
     async def after(self, seconds):
         """Let time pass, run the periodic job, and return the number of runs so far."""
         self.world.time += seconds
-        self.host.part(networksync.NetworkSync).start_if_due()
+        self.host.features.docker.network_sync.start_if_due()
         await trio.testing.wait_all_tasks_blocked()
         return self.runs
 
@@ -100,7 +100,7 @@ async def test_without_the_units_socket_the_daemon_runs_the_meshctl_beside_it(tm
     own = msgspec.structs.replace(host.settings.host, run_dir=str(tmp_path))
     host.use(msgspec.structs.replace(host.settings, host=own, docker=docker))
     async with trio.open_nursery() as world.nursery:
-        host.part(networksync.NetworkSync).start_if_due()
+        host.features.docker.network_sync.start_if_due()
     asked = f"--socket {tmp_path}/api.sock -o json docker sync --host unix://{tmp_path}/docker.sock"
     assert asked in host.alarms["docker-sync"]
     assert host.alarms["docker-sync"].endswith(f"run: meshctl docker sync --host unix://{docker.socket}")

@@ -8,7 +8,6 @@ from msgspec.structs import replace
 from meshd.docker import plugin
 from meshd.endpoints.request import AttachRequest, Netns
 from meshd.errors import BadRequest
-from meshd.hosts.own_record import OwnRecord
 from meshd.model import Kind
 from meshd.networks.removal import remove_network
 from meshd.state.addresses.usage import Usage
@@ -76,7 +75,7 @@ async def test_an_attachment_without_its_endpoint_is_no_endpoint_to_docker():
 async def test_an_address_is_free_again_where_the_host_began_to_drain_before_its_endpoint_came():
     engine = await site()
     given = await engine.well("IpamDriver.RequestAddress", {"PoolID": engine.pools[NET, 4]})
-    await engine.cluster.part(OwnRecord).drain(True)
+    await engine.cluster.features.hosts.own_record.drain(True)
     assert "draining" in await engine.refused("NetworkDriver.CreateEndpoint", IDS | {"Interface": given})
     assert free_counts(engine.cluster) == {}
 

@@ -7,7 +7,6 @@ import pytest
 import trio
 import trio.testing
 
-from meshd.docker.dnsproxies import DnsProxies
 from meshd.docker.engine import ContainerFacts
 from meshd.docker.helperlink import HelperError
 from meshd.docker.requesters import Requesters
@@ -47,7 +46,7 @@ class Docker:
         owners = {f"docker/{network}/{endpoint}" for endpoint, network in self.running[name]}
         ids = [id_ for owner in owners for id_ in self.host.attachments.owned(owner)]
         facts = ContainerFacts("e", name, sandbox=(id_of(name), "/key"))
-        await self.host.part(Requesters).described([facts], ids)
+        await self.host.features.docker.container_names.requesters.described([facts], ids)
 
     async def start(self, name, **more):
         if name not in self.data.networks:
@@ -71,10 +70,10 @@ async def docker(tmp_path, *engine, **network):
     host.settings = msgspec.structs.replace(
         host.settings, host=msgspec.structs.replace(host.settings.host, state_dir=str(tmp_path))
     )
-    host.part(DnsProxies).link = found
+    host.features.docker.container_names.proxies.link = found
     async with trio.open_nursery() as nursery:
         background, host.background = host.background, nursery.start_soon
-        await host.part(Requesters).described([], [])
+        await host.features.docker.container_names.requesters.described([], [])
     host.background = background
     return found
 
@@ -149,10 +148,20 @@ async def test_the_data_directory_is_known_at_boot_when_dockerd_cannot_be_asked(
     one.locked = None
     one.data.begin("b")
     (network,) = one.host.networks
-    rebooted = Requesters(one.host, one.host.part(DnsProxies), lambda: None)
+    rebooted = Requesters(
+        one.host,
+        one.host.features.endpoints.ctx,
+        one.host.features.docker.container_names.proxies,
+        lambda: None,
+    )
     assert [text_ip(each.ips[0]) for each in (await rebooted.identify(network)).formers] == [ip]
     (tmp_path / "docker-installation.json").write_text("{")
-    damaged = Requesters(one.host, one.host.part(DnsProxies), lambda: None)
+    damaged = Requesters(
+        one.host,
+        one.host.features.endpoints.ctx,
+        one.host.features.docker.container_names.proxies,
+        lambda: None,
+    )
     assert not (await damaged.identify(network)).container.id
 
 

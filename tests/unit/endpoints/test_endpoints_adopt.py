@@ -23,7 +23,7 @@ async def test_endpoints_whose_devices_stand_are_taken_over_and_the_others_are_r
     for each in ended:
         del one.kernel.links[each.attachment.host_if]
     assert {*lost(one)} == {each.id for each in made}
-    await adopt(one)
+    await adopt(one.features.endpoints.ctx)
     assert {*one.endpoints} == {each.id for each in here}
     assert one.attachments == {
         each.id: replace(
@@ -42,5 +42,5 @@ async def test_endpoints_of_other_hosts_and_those_with_an_attachment_are_left_al
     for host in (one, two):
         await attach(host, AttachRequest("blue", Netns(1, BOOT)))
     one.disk.full = True
-    await adopt(one)
+    await adopt(one.features.endpoints.ctx)
     assert (lost(one), len(one.endpoints)) == ([], 2)

@@ -9,7 +9,6 @@ from structlog.testing import capture_logs
 from meshd.endpoints import adopt, hostaccess
 from meshd.endpoints.detach import detach_all
 from meshd.errors import Conflict
-from meshd.hosts.own_record import OwnRecord
 from meshd.model import MOVED, Item, Kind, Removed, Version, text_ip
 from meshd.networks import networks
 from meshd.networks.ensure import ensure_network
@@ -47,7 +46,9 @@ async def test_each_network_gets_its_name_back_by_any_of_its_subnets(one, autoju
     async with one.up() as cluster:
         assert all(each.id.hex()[:8] in cluster.alarms["adopted"] for each in made)
         for request, on in sorted([(DUAL, made[0]), (RED, made[-1])], key=lambda it: it[1].network.id)[::-1]:
-            assert (await ensure_network(cluster, request))[0].id == on.network.id
+            assert (await ensure_network(cluster, cluster.features.networks.cluster_lock, request))[
+                0
+            ].id == on.network.id
 
 
 async def test_all_that_a_peer_knows_keep_their_records_and_who_ended_meanwhile_is_released(
@@ -56,11 +57,11 @@ async def test_all_that_a_peer_knows_keep_their_records_and_who_ended_meanwhile_
     made = await lose_all(one, THERE)
     async with one.up() as cluster:
         await cluster.commit([THERE, *map(told_by_peer, made)])
-        assert adopt.undecided(cluster)
+        assert adopt.undecided(cluster, cluster.features.endpoints.adoption)
         end(one, made[1], made[3])
         await in_sync(cluster)
         assert {*cluster.endpoints} == {*cluster.attachments} == {made[0].id, made[2].id}
-        assert (cluster.alarms, adopt.undecided(cluster)) == ({}, False)
+        assert (cluster.alarms, adopt.undecided(cluster, cluster.features.endpoints.adoption)) == ({}, False)
 
 
 async def test_unknown_networks_are_kept_each_until_its_last_container_ends(one, autojump_clock):
@@ -80,9 +81,9 @@ async def test_nothing_is_deleted_while_the_record_of_any_kept_network_is_new(on
     made = await lose_all(one, THERE, networks_too=True)
     async with one.up() as cluster:
         await in_sync(cluster)
-        assert not adopt.undecided(cluster)
+        assert not adopt.undecided(cluster, cluster.features.endpoints.adoption)
         await cluster.commit([made[which].network])
-        assert adopt.undecided(cluster)
+        assert adopt.undecided(cluster, cluster.features.endpoints.adoption)
 
 
 async def test_all_of_the_backup_that_have_ended_since_are_released(one, autojump_clock):
@@ -91,7 +92,7 @@ async def test_all_of_the_backup_that_have_ended_since_are_released(one, autojum
             await networks.create_network(cluster, request)
         stays, *old = await run_on_both(one, cluster)
         one.save()
-        await detach_all(cluster, [each.id for each in old])
+        await detach_all(cluster.features.endpoints.ctx, [each.id for each in old])
         web = await one.run(cluster, "web")
     one.restore()
     async with one.up() as cluster:
@@ -120,7 +121,7 @@ async def test_a_new_identity_takes_over_the_endpoints_of_the_host_that_was_at_i
     web = await lose_endpoint(one, THERE)
     former = b"f" * 16
     async with one.up() as cluster:
-        before = Item(Kind.HOST, former, Version(0, 1, former), cluster.part(OwnRecord).facts)
+        before = Item(Kind.HOST, former, Version(0, 1, former), cluster.features.hosts.own_record.facts)
         await cluster.commit([THERE, before, told_by_peer(web, host=former)])
         await in_sync(cluster)
         item = cluster.store.get(Kind.ENDPOINT, web.id)
@@ -149,10 +150,10 @@ async def test_the_tunnel_is_kept_for_as_long_as_the_encrypted_one_of_two_unknow
     monkeypatch.setattr(Tunnels, "ensure", lambda *_, **__: [])  # this kernel has no WireGuard
     monkeypatch.setattr(Tunnels, "drop", lambda *_, **__: None)
     async with one.up() as cluster:
-        await adopt.adopt(cluster)
+        await adopt.adopt(cluster.features.endpoints.ctx)
         assert cluster.tunnel() is not None
         end(one, *(each for each in made if each.network.id == network))
-        await adopt.adopt(cluster)
+        await adopt.adopt(cluster.features.endpoints.ctx)
         assert (cluster.tunnel(), len(cluster.kept)) == (None, 1)
 
 
@@ -161,7 +162,7 @@ async def test_the_hosts_own_endpoint_is_adopted_under_the_hosts_name(one, autoj
         one.save()
         blue = await networks.create_network(cluster, replace(BLUE, host_access=True))
         await one.run(cluster, "web")
-        await hostaccess.keep(cluster, blue)
+        await hostaccess.keep(cluster.features.endpoints.ctx, blue)
         await cluster.reconciler.settled()
         had = {each.ips: each.name for each in cluster.endpoints.values() if each.name != "web"}
     one.restore()
@@ -226,7 +227,10 @@ async def test_subnets_that_were_added_to_several_networks_are_added_again(one, 
         one.save()
         for n, name in enumerate(("blue", "red", "blue", "red"), 5):
             await update_network(
-                cluster, name, NetworkUpdate(add_subnets=(f"10.{n}.0.0/24", f"fd00:{n}::/64"))
+                cluster,
+                cluster.features.networks.grant_requests,
+                name,
+                NetworkUpdate(add_subnets=(f"10.{n}.0.0/24", f"fd00:{n}::/64")),
             )
         await one.run(cluster, "web")
         wider = {id_: network.subnets for id_, network in cluster.networks.items()}
@@ -263,7 +267,12 @@ async def test_a_subnet_that_a_network_of_the_backup_has_is_not_added_and_the_st
         red = await networks.create_network(cluster, NetworkRequest("red", subnets=("10.2.0.0/24",)))
         one.save()
         await cluster.commit([Item(red.kind, red.id, Version(9, 0, PEER), Removed("red"), dead=True)])
-        await update_network(cluster, "blue", NetworkUpdate(add_subnets=("10.2.0.0/24",)))
+        await update_network(
+            cluster,
+            cluster.features.networks.grant_requests,
+            "blue",
+            NetworkUpdate(add_subnets=("10.2.0.0/24",)),
+        )
         await one.run(cluster, "web")
     one.restore()
     async with one.up() as cluster:
@@ -275,12 +284,20 @@ async def test_a_network_gets_its_name_back_only_with_all_options_that_the_kerne
     await lose_network(one, asked)
     async with one.up() as cluster:
         with pytest.raises(Conflict, match="isolate-ports=yes, not allow=forwarding"):
-            await ensure_network(cluster, replace(asked, options={"allow": "forwarding"}))
-        assert (await ensure_network(cluster, asked))[0].body.options == asked.options
+            await ensure_network(
+                cluster,
+                cluster.features.networks.cluster_lock,
+                replace(asked, options={"allow": "forwarding"}),
+            )
+        assert (await ensure_network(cluster, cluster.features.networks.cluster_lock, asked))[
+            0
+        ].body.options == asked.options
 
 
 async def test_its_second_subnet_alone_gives_a_network_its_name_back(one, autojump_clock):
     web = await lose_network(one, DUAL)
     async with one.up() as cluster:
-        named, _ = await ensure_network(cluster, replace(DUAL, subnets=DUAL.subnets[1:]))
+        named, _ = await ensure_network(
+            cluster, cluster.features.networks.cluster_lock, replace(DUAL, subnets=DUAL.subnets[1:])
+        )
         assert (named.id, named.body.subnets) == (web.network.id, web.network.body.subnets)

@@ -8,7 +8,6 @@ from msgspec.structs import replace
 
 from meshd import startup
 from meshd.endpoints import adopt, hostaccess
-from meshd.endpoints.adoption import Adoption
 from meshd.endpoints.detach import release
 from meshd.errors import Unavailable
 from meshd.model import Item, Kind, Version
@@ -41,7 +40,7 @@ def here(request):
 
 async def tombstones(cluster, made):
     """Release endpoints; return their tombstones."""
-    await release(cluster, [each.id for each in made])
+    await release(cluster, cluster.features.addresses.former_addresses, [each.id for each in made])
     return [cluster.store.get(Kind.ENDPOINT, each.id) for each in made]
 
 
@@ -107,7 +106,7 @@ async def test_what_several_detaches_left_is_deleted(here, autojump_clock, drive
         await networks.create_network(cluster, replace(BLUE, driver=driver))
         made = [await here.run(cluster, name) for name in ("a", "b", "c")]
         before = copy.deepcopy(here.state)
-        await release(cluster, [each.id for each in made])
+        await release(cluster, cluster.features.addresses.former_addresses, [each.id for each in made])
         await cluster.reconciler.settled()
     here.state = before
     async with here.up() as cluster:
@@ -161,11 +160,11 @@ async def test_a_network_that_the_disk_refused_at_the_start_is_written_later(
         with monkeypatch.context() as patch:
             patch.setattr(Cluster, "commit", full)
             with pytest.raises(Unavailable):
-                await adopt.at_start(cluster)
+                await adopt.at_start(cluster.features.endpoints.ctx)
         async with trio.open_nursery() as nursery:
             cluster.start(nursery)
             nursery.start_soon(cluster.disk.run, cluster.store.everything)
-            await adopt.adopt(cluster)
+            await adopt.adopt(cluster.features.endpoints.ctx)
             nursery.cancel_scope.cancel()
         assert [*cluster.networks] == [blue.id]
 
@@ -194,13 +193,13 @@ async def test_the_hosts_own_endpoint_outlives_the_containers_only_on_a_known_ne
         ]
         made = [await here.run(cluster, "web", network=each.body.name) for each in both]
         for each in both:
-            await hostaccess.keep(cluster, each)
+            await hostaccess.keep(cluster.features.endpoints.ctx, each)
         await cluster.reconciler.settled()
     here.restore()
     async with here.up() as cluster:
         await cluster.commit(both if known else [])
         end(here, *made)
-        await adopt.adopt(cluster)
+        await adopt.adopt(cluster.features.endpoints.ctx)
         assert (len(cluster.attachments), cluster.kept) == (2 if known else 0, frozenset())
 
 
@@ -253,8 +252,12 @@ async def test_macvlans_hold_their_parents_while_they_wait_and_an_address_of_the
     here.save()
     here.restore()
     async with here.up() as cluster:
-        assert [*map(cluster.part(Adoption).waits_on, ("eth1", "eth2", "eth3"))] == [True, True, False]
-        await adopt.adopt(cluster)
+        assert [*map(cluster.features.endpoints.adoption.waits_on, ("eth1", "eth2", "eth3"))] == [
+            True,
+            True,
+            False,
+        ]
+        await adopt.adopt(cluster.features.endpoints.ctx)
         assert cluster.kept == frozenset()
 
 
@@ -273,5 +276,5 @@ async def test_running_macvlans_keep_the_records_that_a_peer_has(here, autojump_
         here.configured[device] = here.configured[each.attachment.host_if]
     async with here.up() as cluster:
         await cluster.commit([THERE, *map(told_by_peer, made)])
-        await adopt.adopt(cluster)
+        await adopt.adopt(cluster.features.endpoints.ctx)
         assert {cluster.endpoints[id_].name for id_ in cluster.attachments} == {"db", "web"}

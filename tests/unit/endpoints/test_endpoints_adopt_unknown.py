@@ -55,12 +55,18 @@ async def test_a_network_gets_its_name_back_when_it_is_created_as_before(host, a
             networks.resolve(cluster, "blue")
         assert "(10.1.0.0/24), whose name was lost" in caught.value.hint
         with pytest.raises(Conflict, match="internal is no, not yes; nothing was changed"):
-            await ensure_network(cluster, replace(asked, internal=True))
+            await ensure_network(
+                cluster, cluster.features.networks.cluster_lock, replace(asked, internal=True)
+            )
         with pytest.raises(Conflict, match="encrypted=yes; nothing was changed"):
-            await ensure_network(cluster, replace(BLUE, options={"encrypted": "yes"}))
+            await ensure_network(
+                cluster, cluster.features.networks.cluster_lock, replace(BLUE, options={"encrypted": "yes"})
+            )
         with pytest.raises(Conflict, match="overlaps network adopted-"):
-            await ensure_network(cluster, replace(BLUE, subnets=("10.1.0.0/25",)))
-        named, new = await ensure_network(cluster, asked)
+            await ensure_network(
+                cluster, cluster.features.networks.cluster_lock, replace(BLUE, subnets=("10.1.0.0/25",))
+            )
+        named, new = await ensure_network(cluster, cluster.features.networks.cluster_lock, asked)
         assert (named.id, new) == (web.network.id, True)
         assert replace(named.body, created_ms=0, proof=b"", seen=()) == replace(
             web.network.body, created_ms=0, proof=b""
@@ -92,7 +98,12 @@ async def test_a_subnet_that_was_added_since_the_backup_is_added_again(host, aut
     async with host.up() as cluster:
         await networks.create_network(cluster, replace(BLUE, driver=driver))
         host.save()
-        wider = await update_network(cluster, "blue", NetworkUpdate(add_subnets=("10.2.0.0/24",)))
+        wider = await update_network(
+            cluster,
+            cluster.features.networks.grant_requests,
+            "blue",
+            NetworkUpdate(add_subnets=("10.2.0.0/24",)),
+        )
         web = await host.run(cluster, "web", ips=("10.2.0.9",))
     host.restore()
     if damaged:  # in its first record
@@ -111,7 +122,12 @@ async def test_a_subnet_that_others_may_know_is_kept_and_used_once_its_record_co
         await host.run(cluster, "db")
         host.save()
         await cluster.commit([THERE])
-        await update_network(cluster, "blue", NetworkUpdate(add_subnets=("10.2.0.0/24",)))
+        await update_network(
+            cluster,
+            cluster.features.networks.grant_requests,
+            "blue",
+            NetworkUpdate(add_subnets=("10.2.0.0/24",)),
+        )
         grants = [*cluster.store.all(Kind.GRANT)]
         web = await host.run(cluster, "web", ips=("10.2.0.9",))
     host.restore()
@@ -131,7 +147,7 @@ async def test_an_endpoint_of_the_backup_that_has_ended_since_does_not_keep_its_
         await networks.create_network(cluster, replace(BLUE, subnets=("10.1.0.0/30",)))
         old = await host.run(cluster, "old")
         host.save()
-        await detach(cluster, old.id)
+        await detach(cluster.features.endpoints.ctx, old.id)
         await trio.sleep(3600)
         web = await host.run(cluster, "web")
     assert (web.endpoint.ips, web.id != old.id) == (old.endpoint.ips, True)
@@ -145,7 +161,7 @@ async def test_what_a_detach_left_that_was_cut_short_is_deleted_without_an_alarm
         await networks.create_network(cluster, BLUE)
         web = await host.run(cluster, "web")
         before = copy.deepcopy(host.state)
-        await release(cluster, [web.id])
+        await release(cluster, cluster.features.addresses.former_addresses, [web.id])
         await cluster.reconciler.settled()
     host.state = before
     async with host.up() as cluster:
@@ -161,7 +177,7 @@ async def test_a_container_that_was_attached_again_since_the_backup_outlives_its
     async with host.up() as cluster:
         await networks.create_network(cluster, BLUE)
         old = await host.run(cluster, "web", ips=("10.1.0.9",))
-        await detach(cluster, old.id)
+        await detach(cluster.features.endpoints.ctx, old.id)
     for _ in range(2):  # the second tombstone is of the adopted endpoint
         host.save()
         async with host.up() as cluster:
@@ -174,7 +190,7 @@ async def test_a_container_that_was_attached_again_since_the_backup_outlives_its
             await in_sync(cluster)
             assert [each.mac for each in cluster.endpoints.values()] == [web.endpoint.mac]
             assert web.attachment.host_if in host.state.links
-            await detach(cluster, *cluster.endpoints)
+            await detach(cluster.features.endpoints.ctx, *cluster.endpoints)
 
 
 async def test_a_host_that_had_peers_gives_no_address_and_deletes_nothing_until_it_has_decided(
@@ -240,9 +256,9 @@ async def test_a_kept_network_that_is_encrypted_keeps_the_tunnel_until_the_host_
     host.state.links[vxlan.name] = replace(vxlan, vxlan=in_tunnel)
     async with host.up() as cluster:
         assert cluster.tunnel() is None
-        await adopt.adopt(cluster)
+        await adopt.adopt(cluster.features.endpoints.ctx)
         assert cluster.tunnel() is not None
-        adopt.adopt_no_more(cluster)
+        adopt.adopt_no_more(cluster, cluster.features.endpoints.adoption)
         assert (cluster.tunnel(), cluster.kept) == (None, frozenset())
 
 
@@ -254,7 +270,7 @@ async def test_docker_finds_an_adopted_network_and_what_it_puts_back_is_released
         await binding.bind_again(cluster, "d0c", "10.1.0.3")
         assert binding.network_of(cluster, "d0c").id == web.network.id
     async with host.up() as cluster:
-        abandoned = Abandoned(cluster)
+        abandoned = Abandoned(cluster.features.endpoints.ctx)
         for _ in range(2):
             assert await abandoned.find() == []
             await trio.sleep(ALONE_S)
@@ -269,7 +285,9 @@ async def test_docker_gets_an_adopted_address_again_once_it_has_put_the_device_b
     web = await lose_network(host)
     async with host.up() as cluster:
         host.returned |= {web.attachment.peer_if} if put_back else set()
-        await ipam.release_address(cluster, ReleaseAddress("|10.1.0.0/24|", text_ip(web.endpoint.ips[0])))
+        await ipam.release_address(
+            cluster.features.docker.ctx, ReleaseAddress("|10.1.0.0/24|", text_ip(web.endpoint.ips[0]))
+        )
         assert len(cluster.endpoints) == (0 if put_back else 1)
 
 
@@ -278,10 +296,12 @@ async def test_an_adopted_container_that_restarts_with_its_address_keeps_its_mac
     web = await lose_endpoint(host)
     async with host.up() as cluster:
         if taken:
-            await detach(cluster, *cluster.endpoints)
+            await detach(cluster.features.endpoints.ctx, *cluster.endpoints)
             await host.run(cluster, "other", mac=text_mac(web.endpoint.mac))
         for _ in range(2):
-            await detach_all(cluster, who_has(cluster, web.network, web.endpoint.ips[0]))
+            await detach_all(
+                cluster.features.endpoints.ctx, who_has(cluster, web.network, web.endpoint.ips[0])
+            )
             again = await host.run(cluster, "web", ips=(text_ip(web.endpoint.ips[0]),))
             assert (again.endpoint.mac == web.endpoint.mac) != taken
 
@@ -303,10 +323,10 @@ async def test_an_endpoint_that_docker_deletes_by_a_lost_id_is_known_by_its_devi
             host.save()
     host.restore()
     async with host.up() as cluster:
-        await docker_driver.delete_endpoint(cluster, OfEndpoint("d0c", "lost"))
+        await docker_driver.delete_endpoint(cluster.features.docker.ctx, OfEndpoint("d0c", "lost"))
         assert len(cluster.endpoints) == 2
         host.returned.add(web.attachment.peer_if)
-        await docker_driver.delete_endpoint(cluster, OfEndpoint("d0c", "lost"))
+        await docker_driver.delete_endpoint(cluster.features.docker.ctx, OfEndpoint("d0c", "lost"))
         assert [each.name for each in cluster.endpoints.values()] == ["db"]
 
 
@@ -359,7 +379,9 @@ async def test_all_containers_that_were_attached_again_outlive_their_tombstones(
     ips = ("10.1.0.8", "10.1.0.9")
     async with host.up() as cluster:
         await networks.create_network(cluster, BLUE)
-        await detach_all(cluster, [(await host.run(cluster, f"a{ip}", ips=(ip,))).id for ip in ips])
+        await detach_all(
+            cluster.features.endpoints.ctx, [(await host.run(cluster, f"a{ip}", ips=(ip,))).id for ip in ips]
+        )
         host.save()
         for ip in ips:
             await host.run(cluster, f"a{ip}", ips=(ip,))
@@ -375,7 +397,12 @@ async def test_subnets_of_both_families_are_added_again_with_their_gateways(host
         for n in (2, 3):
             more = (f"10.{n}.0.0/24", f"fd00:{n}::/64")
             gateways = (f"10.{n}.0.9", f"fd00:{n}::9")
-            wider = await update_network(cluster, "blue", NetworkUpdate(add_subnets=more, gateways=gateways))
+            wider = await update_network(
+                cluster,
+                cluster.features.networks.grant_requests,
+                "blue",
+                NetworkUpdate(add_subnets=more, gateways=gateways),
+            )
         await host.run(cluster, "web")
     host.restore()
     async with host.up() as cluster:
@@ -385,6 +412,13 @@ async def test_subnets_of_both_families_are_added_again_with_their_gateways(host
 async def test_labels_that_an_adopted_network_was_given_stay_when_it_gets_its_name(host, autojump_clock):
     web = await lose_network(host)
     async with host.up() as cluster:
-        await update_network(cluster, web.network.id.hex(), NetworkUpdate(labels={"seen": "yes"}))
-        named, _ = await ensure_network(cluster, replace(BLUE, labels={"team": "a"}))
+        await update_network(
+            cluster,
+            cluster.features.networks.grant_requests,
+            web.network.id.hex(),
+            NetworkUpdate(labels={"seen": "yes"}),
+        )
+        named, _ = await ensure_network(
+            cluster, cluster.features.networks.cluster_lock, replace(BLUE, labels={"team": "a"})
+        )
         assert named.body.labels == {"seen": "yes", "team": "a"}

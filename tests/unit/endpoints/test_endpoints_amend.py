@@ -57,22 +57,22 @@ async def test_what_changes_nothing_writes_nothing(host):
     await rename(host, WEB, "web", ())
     await place(host, WEB, "/run/netns/7")
     await place(host, b"?" * 16, "/run/netns/7")
-    await publish_ports(host, WEB, OLD)
+    await publish_ports(host, host.features.services.served, WEB, OLD)
     assert host.disk.batches == []
 
 
 async def test_only_a_live_endpoint_of_this_host_is_changed(host):
     with pytest.raises(NotFound):
         await rename(host.world.hosts[1], WEB, "shop", ())
-    await detach(host, WEB)
+    await detach(host.features.endpoints.ctx, WEB)
     with pytest.raises(NotFound):
-        await publish_ports(host, WEB, NEW)
+        await publish_ports(host, host.features.services.served, WEB, NEW)
 
 
 async def test_an_endpoints_own_ports_are_not_in_its_way_and_the_firewall_is_waited_for(host):
     programmed = []
     before(host.reconciler, "settled", lambda: programmed.append(host.endpoints[WEB].published))
-    await publish_ports(host, WEB, NEW)
+    await publish_ports(host, host.features.services.served, WEB, NEW)
     assert programmed == [("80:80/tcp", "443:443/tcp")]
 
 
@@ -83,14 +83,14 @@ async def test_none_is_published_where_one_port_is_taken(host, holder):
     else:
         await attach(host, ask(cookie=8, published=("443:443",)))
     with pytest.raises(Conflict, match=f"port 443/tcp .* {holder}"):
-        await publish_ports(host, WEB, NEW)
+        await publish_ports(host, host.features.services.served, WEB, NEW)
     assert host.endpoints[WEB].published == ()
 
 
 @pytest.mark.parametrize("op", [SetFirewall(""), PutElement(element("everywhere4", b"\6", b"\0P"), b"")])
 async def test_ports_that_the_firewall_refuses_are_taken_back_also_when_the_caller_has_gone(host, op):
     host.reconciler.refused = {DelLink("mh00000000"): REFUSED_BY_KERNEL, op: REFUSED_BY_KERNEL}
-    await publish_ports(host, WEB, ())
+    await publish_ports(host, host.features.services.served, WEB, ())
 
     def goes():
         caller.cancel()
@@ -98,7 +98,7 @@ async def test_ports_that_the_firewall_refuses_are_taken_back_also_when_the_call
 
     after(host.reconciler, "settled", goes)
     with trio.CancelScope() as caller, pytest.raises(KernelError):
-        await publish_ports(host, WEB, NEW)
+        await publish_ports(host, host.features.services.served, WEB, NEW)
     assert host.endpoints[WEB].published == ()
 
 
@@ -111,5 +111,5 @@ async def test_ports_that_the_firewall_refuses_are_taken_back_also_when_the_call
 )
 async def test_other_refusals_of_the_kernel_keep_no_port_from_being_published(host, op):
     host.reconciler.refused = {op: REFUSED_BY_KERNEL}
-    await publish_ports(host, WEB, NEW)
+    await publish_ports(host, host.features.services.served, WEB, NEW)
     assert host.endpoints[WEB].published == ("80:80/tcp", "443:443/tcp")

@@ -14,7 +14,6 @@ from meshd.endpoints.detach import (
 )
 from meshd.endpoints.request import AttachRequest, Netns
 from meshd.errors import BadRequest, Conflict, KernelError, NotFound, Unavailable
-from meshd.hosts.own_record import OwnRecord
 from meshd.kernel.devices.links import PeerSpec
 from meshd.messages import BlockAnswer, BlockAsk
 from meshd.model import MOVED, Attachment, Endpoint, Kind, Version, text_ip
@@ -74,7 +73,7 @@ async def test_a_bridge_network_needs_no_grants_and_its_endpoints_stay_on_this_h
     assert one.disk.batches[-1][0].kind == Kind.LOCAL_ENDPOINT
     assert not list(one.store.live(Kind.GRANT))
     assert found.id not in two.endpoints
-    assert await detach(one, found.id)
+    assert await detach(one.features.endpoints.ctx, found.id)
     assert one.store.get(Kind.LOCAL_ENDPOINT, found.id).dead
 
 
@@ -197,10 +196,10 @@ async def test_a_mac_that_somebody_on_the_network_has_is_refused_naming_whom():
 async def test_a_host_that_must_not_allocate_says_why():
     (host,) = World().hosts
     await made(host)
-    await host.part(OwnRecord).drain(True)
+    await host.features.hosts.own_record.drain(True)
     with pytest.raises(Unavailable, match="draining"):
         await attach(host, ask())
-    await host.part(OwnRecord).drain(False)
+    await host.features.hosts.own_record.drain(False)
     host.alarms.suspend_allocation("this disk was cloned")
     with pytest.raises(Unavailable, match="this disk was cloned"):
         await attach(host, ask())
@@ -428,7 +427,9 @@ async def test_an_owner_does_not_hand_on_what_it_is_just_giving_out_itself():
     one, two = world.hosts
     network = await made(one)
     one.usage.reserve(network.id, 5, b"e" * 16)  # an attach is under way: nothing is committed yet
-    answer = await answer_for(one, two.me, BlockAsk(9, network.id, 1, exact=True, start=5))
+    answer = await answer_for(
+        one.features.addresses.ctx, two.me, BlockAsk(9, network.id, 1, exact=True, start=5)
+    )
     assert (answer.request, answer.grants) == (9, ())
     assert "10.1.0.5" in answer.refusal
 
@@ -438,7 +439,9 @@ async def test_what_is_asked_for_beyond_the_subnet_is_refused(start, size):
     world = World(2)
     one, two = world.hosts
     network = await made(one)
-    answer = await answer_for(one, two.me, BlockAsk(9, network.id, size, exact=True, start=start))
+    answer = await answer_for(
+        one.features.addresses.ctx, two.me, BlockAsk(9, network.id, size, exact=True, start=start)
+    )
     assert answer == BlockAnswer(9, (), "no subnet known to this host contains these addresses")
 
 
@@ -447,7 +450,9 @@ async def test_an_owner_answers_only_what_is_on_its_disk():
     one, two = world.hosts
     network = await made(one)
     one.disk.full = True
-    answer = await answer_for(one, two.me, BlockAsk(9, network.id, 16, exact=False, start=0))
+    answer = await answer_for(
+        one.features.addresses.ctx, two.me, BlockAsk(9, network.id, 16, exact=False, start=0)
+    )
     assert answer.grants == ()
     assert "disk is full" in answer.refusal
 
@@ -456,7 +461,9 @@ async def test_an_owner_answers_only_what_is_on_its_disk():
 async def test_only_another_member_is_given_space(stranger):
     (host,) = World().hosts
     network = await made(host)
-    answer = await answer_for(host, stranger or host.me, BlockAsk(1, network.id, 16, exact=False, start=0))
+    answer = await answer_for(
+        host.features.addresses.ctx, stranger or host.me, BlockAsk(1, network.id, 16, exact=False, start=0)
+    )
     assert answer.grants == ()
     assert answer.refusal
 
@@ -486,13 +493,13 @@ async def test_a_host_that_came_after_the_network_has_space_before_it_needs_any(
     world.heal()
     async with trio.open_nursery() as nursery:
         world.nursery = nursery
-        await two.part(OwnRecord).drain(True)
-        prefetch_blocks(two)
+        await two.features.hosts.own_record.drain(True)
+        prefetch_blocks(two, two.features.networks.grant_requests)
         await trio.testing.wait_all_tasks_blocked()
         assert two.asked == []
-        await two.part(OwnRecord).drain(False)
+        await two.features.hosts.own_record.drain(False)
         for _ in range(3):
-            prefetch_blocks(two)
+            prefetch_blocks(two, two.features.networks.grant_requests)
             await trio.testing.wait_all_tasks_blocked()
     assert two.asked == [(one.me, None)] * asked, "once; and not where a share would be less than an address"
     if asked:
@@ -510,7 +517,7 @@ async def test_an_address_detached_here_a_moment_ago_is_attached_there_with_its_
     incarnation = three.store.get(Kind.ENDPOINT, found.id).version.incarnation
     for here, there in ((one, two), (two, three), (three, one)):  # and back home again
         world.time -= 7.0  # whatever their clocks say
-        assert await detach(here, found.id)
+        assert await detach(here.features.endpoints.ctx, found.id)
         moved = await attach(there, ask(name="web", ips=("10.1.0.5",)))
         assert (moved.id, moved.endpoint.mac, ip(moved)) == (found.id, found.endpoint.mac, "10.1.0.5")
         assert all(host.endpoints[found.id].host == there.me for host in world.hosts)
@@ -527,7 +534,7 @@ async def test_an_address_chosen_by_the_host_is_a_new_endpoint_whoever_had_it():
     (host,) = World().hosts
     await made(host, subnet="10.1.0.0/30")  # one address for endpoints
     found = await attach(host, ask())
-    assert await detach(host, found.id)
+    assert await detach(host.features.endpoints.ctx, found.id)
     again = await attach(host, ask())
     assert (ip(again), again.id == found.id) == (ip(found), False)
 
@@ -558,7 +565,7 @@ async def test_attaching_again_here_waits_until_the_former_link_is_gone():
 
     host.commit = slow
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(detach, host, found.id)
+        nursery.start_soon(detach, host.features.endpoints.ctx, found.id)
         await entered.wait()  # the record has ended, the link is still there
         nursery.start_soon(attach, host, ask(cookie=8, ips=("10.1.0.5",)))
         await trio.testing.wait_all_tasks_blocked()
@@ -583,7 +590,7 @@ async def test_a_detach_that_comes_twice_does_not_end_what_has_the_address_by_th
     host.reconciler.settled = slow
     async with trio.open_nursery() as nursery:
         for _ in range(2):
-            nursery.start_soon(detach, host, found.id)
+            nursery.start_soon(detach, host.features.endpoints.ctx, found.id)
         await entered.wait()
         nursery.start_soon(attach, host, ask(cookie=8, ips=("10.1.0.5",)))
         await trio.testing.wait_all_tasks_blocked()
@@ -597,7 +604,7 @@ async def test_an_endpoint_that_comes_back_to_its_only_host_leaves_no_lasting_to
     for turn in range(2):
         found = await attach(host, ask(ips=("10.1.0.5",)))
         assert host.store.get(Kind.ENDPOINT, found.id).version == Version(host.wall_ms() + turn, 0, host.me)
-        await detach(host, found.id)
+        await detach(host.features.endpoints.ctx, found.id)
 
 
 @pytest.mark.parametrize("driver", ["overlay", "bridge"])
@@ -607,7 +614,7 @@ async def test_an_address_that_several_had_comes_with_the_id_of_the_last(driver)
     for _ in range(3):
         host.world.time += 1
         last = await attach(host, ask())
-        await detach(host, last.id)
+        await detach(host.features.endpoints.ctx, last.id)
     assert (await attach(host, ask(ips=("10.1.0.2",)))).id == last.id
 
 
@@ -615,7 +622,7 @@ async def test_a_former_id_is_not_used_where_another_endpoint_has_its_device_nam
     (host,) = World().hosts
     await made(host)
     former = await attach(host, ask(ips=("10.1.0.5",)))
-    await detach(host, former.id)
+    await detach(host.features.endpoints.ctx, former.id)
     drawn = iter([former.id[:8] + bytes(8), b"n" * 16])
     host.entropy = lambda size: next(drawn)
     await attach(host, ask(cookie=8))

@@ -32,13 +32,13 @@ async def test_detach_ends_the_record_the_link_and_the_attachment_and_is_idempot
     network = await made(one)
     found = await attach(one, ask())
     assert found.id in two.endpoints
-    assert await detach(one, found.id)
+    assert await detach(one.features.endpoints.ctx, found.id)
     assert (one.kernel.links, one.attachments, one.endpoints, two.endpoints) == ({}, {}, {}, {})
     dead = two.store.get(Kind.ENDPOINT, found.id)
     assert dead.body == Released(network.id, found.endpoint.index)
     assert dead.seq == 2
     assert one.store.get(Kind.ATTACHMENT, found.id) is None
-    assert not await detach(one, found.id)
+    assert not await detach(one.features.endpoints.ctx, found.id)
     again = await attach(one, ask())
     assert again.created
     assert again.endpoint.index != found.endpoint.index  # released addresses rest
@@ -53,12 +53,16 @@ async def test_many_that_end_together_are_one_record_each_turn_and_the_links_go_
     host.world.nursery = nursery
     await made(host, host_access=True)
     ids = [(await attach(host, ask(cookie=cookie))).id for cookie in range(1, 10)]
-    await hostaccess.keep(host, host.store.get(Kind.NETWORK, host.networks.named("blue")))
+    await hostaccess.keep(
+        host.features.endpoints.ctx, host.store.get(Kind.NETWORK, host.networks.named("blue"))
+    )
     assert len(host.attachments) == 10
     before = len(host.disk.batches)
     async with trio.open_nursery() as others:
-        others.start_soon(end, host, [*host.attachments])
-        others.start_soon(end, host, reversed(ids))  # neither waits for the other for ever
+        others.start_soon(end, host.features.endpoints.ctx, [*host.attachments])
+        others.start_soon(
+            end, host.features.endpoints.ctx, reversed(ids)
+        )  # neither waits for the other for ever
     assert len(host.disk.batches) - before <= 6
     await trio.testing.wait_all_tasks_blocked()
     assert (host.attachments, host.endpoints, host.kernel.links) == ({}, {}, {})
@@ -77,7 +81,7 @@ async def test_an_endpoint_that_was_written_anew_during_its_detach_is_gone_all_t
         await commit(items, forget)
 
     monkeypatch.setattr(host, "commit", overtaken)
-    assert await detach(host, found.id)
+    assert await detach(host.features.endpoints.ctx, found.id)
     assert host.endpoints == {}
     assert host.store.get(Kind.ENDPOINT, found.id).dead
 
@@ -88,7 +92,7 @@ async def test_an_endpoint_of_another_host_is_detached_there():
     await made(one)
     found = await attach(one, ask(name="web"))
     with pytest.raises(Conflict, match="endpoint web is on host1"):
-        await detach(two, found.id)
+        await detach(two.features.endpoints.ctx, found.id)
     assert found.id in two.endpoints
 
 
@@ -97,7 +101,7 @@ async def test_detach_frees_the_address_even_if_the_kernel_keeps_the_link():
     await made(host)
     found = await attach(host, ask())
     host.kernel.fail_delete = REFUSED_BY_KERNEL
-    assert await detach(host, found.id)
+    assert await detach(host.features.endpoints.ctx, found.id)
     assert host.endpoints == {}
 
 
@@ -106,7 +110,7 @@ async def test_a_link_that_vanished_releases_its_endpoint():
     await made(host)
     found, other = [await attach(host, ask(cookie=cookie)) for cookie in (7, 8)]
     host.kernel.links.clear()
-    await release_vanished(host, [b"?" * 16, found.id, other.id])
+    await release_vanished(host.features.endpoints.ctx, [b"?" * 16, found.id, other.id])
     assert (host.endpoints, host.attachments) == ({}, {})
 
 
@@ -121,11 +125,11 @@ async def test_an_endpoint_that_came_back_while_others_vanished_ones_were_releas
 
     async def meanwhile():
         host.reconciler.settled = settled
-        await detach(host, second.id)
+        await detach(host.features.endpoints.ctx, second.id)
         assert (await attach(host, ask(cookie=9, ips=("10.1.0.7",)))).id == second.id
 
     host.reconciler.settled = meanwhile
-    await release_vanished(host, [first.id, second.id])
+    await release_vanished(host.features.endpoints.ctx, [first.id, second.id])
     assert [attachment.netns_cookie for attachment in host.attachments.values()] == [9]
 
 
@@ -137,10 +141,10 @@ async def test_what_another_boot_left_is_released_in_one_write_and_the_rest_stay
     host.boot_id = "another boot"
     kept = await attach(host, ask(cookie=4, boot="another boot"))
     batches = len(host.disk.batches)
-    assert await release_other_boots(host) == 3
+    assert await release_other_boots(host, host.features.addresses.former_addresses) == 3
     assert len(host.disk.batches) == batches + 1
     assert set(host.endpoints) == {kept.id}
-    assert await release_other_boots(host) == 0
+    assert await release_other_boots(host, host.features.addresses.former_addresses) == 0
 
 
 async def test_the_same_cookie_of_another_boot_is_another_namespace():
@@ -158,7 +162,7 @@ async def test_local_tombstones_do_not_pile_up():
     await networks.ensure_default_bridge(host)
     for _ in range(200):
         found = await attach(host, ask("bridge"))
-        await detach(host, found.id)
+        await detach(host.features.endpoints.ctx, found.id)
     assert sum(item.dead for item in host.store.all(Kind.LOCAL_ENDPOINT)) < 70
 
 
@@ -183,7 +187,7 @@ async def one_attached():
 
 async def test_a_detach_waits_for_whoever_works_on_the_same_interface():
     host, found = await one_attached()
-    assert await waits_for(host.locks.place((7, "eth0")), detach, host, found.id)
+    assert await waits_for(host.locks.place((7, "eth0")), detach, host.features.endpoints.ctx, found.id)
 
 
 async def test_of_two_detaches_at_once_one_ends_the_record_and_says_so_before_the_link_goes():
@@ -194,7 +198,7 @@ async def test_of_two_detaches_at_once_one_ends_the_record_and_says_so_before_th
         seen.append((len(host.endpoints), len(host.kernel.links)))
 
     async def caller():
-        answers.append(await detach(host, found.id, ended=ended))
+        answers.append(await detach(host.features.endpoints.ctx, found.id, ended=ended))
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(caller)
@@ -218,10 +222,10 @@ async def test_who_detaches_ahead_hears_of_errors_until_the_end_is_on_disk_and_t
     host.background, host.reconciler.settled = partial(nursery.start_soon, guarded), refuse
     host.disk.full = True
     with pytest.raises(Unavailable):
-        await detach_ahead(host, found.id)
+        await detach_ahead(host.features.endpoints.ctx, found.id)
     assert len(host.kernel.links) == 1
     host.disk.full = False
-    assert [await detach_ahead(host, found.id) for _ in range(2)] == [True, False]
+    assert [await detach_ahead(host.features.endpoints.ctx, found.id) for _ in range(2)] == [True, False]
     assert logged == [REFUSED_BY_KERNEL]
 
 
@@ -230,8 +234,8 @@ async def test_an_attachment_without_an_endpoint_is_forgotten_and_nothing_is_wri
     host.store.drop(Key(Kind.LOCAL_ENDPOINT, found.id))
     del host.endpoints[found.id]
     host.disk.batches.clear()
-    assert [await detach(host, found.id) for _ in range(2)] == [False, False]
-    await detach_all(host, [found.id])
+    assert [await detach(host.features.endpoints.ctx, found.id) for _ in range(2)] == [False, False]
+    await detach_all(host.features.endpoints.ctx, [found.id])
     assert (host.disk.batches, host.kernel.links) == ([[Key(Kind.ATTACHMENT, found.id)]], {})
 
 
@@ -240,7 +244,7 @@ async def test_fifty_endpoints_end_in_one_record():
     await made(host)
     ids = [(await attach(host, ask(cookie=cookie))).id for cookie in range(1, 52)]
     host.disk.batches.clear()
-    await detach_all(host, ids)
+    await detach_all(host.features.endpoints.ctx, ids)
     assert [len(batch) for batch in host.disk.batches] == [100, 2]
 
 
@@ -249,7 +253,7 @@ async def test_the_last_local_tombstones_are_kept(monkeypatch):
     (host,), kept = World().hosts, []
     await made(host, driver="bridge")
     for _ in range(5):
-        await detach(host, (await attach(host, ask())).id)
+        await detach(host.features.endpoints.ctx, (await attach(host, ask())).id)
         kept.append(len(host.store.ended_locals()))
     assert kept == [1, 2, 3, 1, 2]
 
@@ -267,16 +271,16 @@ async def test_all_places_are_locked_and_then_all_ids_each_in_ascending_order():
     locked, place, plugging = [], host.locks.place, host.locks.plugging
     host.locks.place = lambda key: locked.append(key) or place(key)
     host.locks.plugging = lambda key: locked.append(key) or plugging(key)
-    await detach_all(host, sorted(ids, reverse=True))
+    await detach_all(host.features.endpoints.ctx, sorted(ids, reverse=True))
     assert locked == [(cookie, "eth0") for cookie in range(1, 7)] + sorted(ids)
 
 
 async def test_one_of_many_that_moves_to_another_namespace_meanwhile_keeps_its_link():
     host, ids = await several_attached(2)
     async with trio.open_nursery() as nursery, host.locks.place((1, "eth0")):
-        nursery.start_soon(detach_all, host, ids)
+        nursery.start_soon(detach_all, host.features.endpoints.ctx, ids)
         await trio.testing.wait_all_tasks_blocked()
-        await detach(host, ids[1])
+        await detach(host.features.endpoints.ctx, ids[1])
         moved = await attach(host, ask(cookie=9, ips=("10.1.0.3",)))
     assert ([*host.endpoints], [*host.kernel.links]) == (ids[1:], [moved.attachment.host_if])
 
@@ -293,5 +297,5 @@ async def test_endpoints_are_ended_together_as_often_as_they_are_written_anew():
         await commit(items, forget)
 
     host.commit = overtaken_twice
-    await detach_all(host, ids)
+    await detach_all(host.features.endpoints.ctx, ids)
     assert (host.endpoints, [len(batch) for batch in host.disk.batches]) == ({}, [4, 2, 2])

@@ -40,11 +40,11 @@ async def test_the_first_endpoint_brings_it_and_the_last_takes_it_along():
     endpoint = two.endpoints[mine]
     assert (endpoint.host, endpoint.ifname) == (one.me, "mox" + network.id.hex()[:8])
     assert len({endpoint.index, first.endpoint.index, second.endpoint.index}) == 3
-    await detach(one, first.id)
-    await hostaccess.keep(one, network)
+    await detach(one.features.endpoints.ctx, first.id)
+    await hostaccess.keep(one.features.endpoints.ctx, network)
     assert own(one) == [mine]
-    await detach(one, second.id)
-    await hostaccess.keep(one, network)
+    await detach(one.features.endpoints.ctx, second.id)
+    await hostaccess.keep(one.features.endpoints.ctx, network)
     assert own(one) == []
     assert two.store.get(Kind.ENDPOINT, mine).dead
 
@@ -67,7 +67,7 @@ async def test_under_the_name_of_an_earlier_version_it_stays_who_it_is_and_is_ca
     )  # fmt: skip
     assert one.endpoints[mine].ifname == former
     assert desired(one.view()).links.keys() >= {names.host(network.id)}
-    await hostaccess.keep(one, network)
+    await hostaccess.keep(one.features.endpoints.ctx, network)
     assert own(one) == [mine]
     assert one.endpoints[mine] == two.endpoints[mine] == before
     assert one.attachments[mine] == plugged.body
@@ -80,20 +80,20 @@ async def test_nobody_detaches_it_by_hand_but_a_host_that_leaves_does():
     await attach(one, ask(1))
     (mine,) = own(one)
     with pytest.raises(Conflict, match="the host's own endpoint"):
-        await detach(one, mine)
-    assert await detach(one, mine, force=True)
+        await detach(one.features.endpoints.ctx, mine)
+    assert await detach(one.features.endpoints.ctx, mine, force=True)
 
 
 async def test_a_host_that_must_not_allocate_gives_itself_no_address_either():
     (one,) = World().hosts
     network = await made(one.world)
     await attach(one, ask(1))
-    await detach(one, *own(one), force=True)
+    await detach(one.features.endpoints.ctx, *own(one), force=True)
     one.alarms.suspend_allocation("state lost")
-    await hostaccess.keep(one, network)
+    await hostaccess.keep(one.features.endpoints.ctx, network)
     assert own(one) == []
     one.alarms.resume_allocation()
-    await hostaccess.keep(one, network)
+    await hostaccess.keep(one.features.endpoints.ctx, network)
     assert len(own(one)) == 1
 
 
@@ -103,7 +103,7 @@ async def test_without_an_address_for_the_host_there_is_none_for_the_container()
     network = await made(world, subnets=("10.1.0.0/30",))
     with pytest.raises(Unavailable, match="full"):
         await attach(one, ask(1))
-    await hostaccess.keep(one, network)
+    await hostaccess.keep(one.features.endpoints.ctx, network)
     assert (one.attachments, one.endpoints) == ({}, {})
 
 
@@ -115,16 +115,18 @@ async def test_a_network_without_an_address_for_the_host_keeps_housekeeping_from
     full, other = live(one)
     for cookie, network in enumerate((full, other), 1):
         found = await attach(one, AttachRequest(network.id.hex(), Netns(cookie, BOOT)))
-    await detach(one, found.id)  # the last on ``other``, from which the host has not gone yet
+    await detach(
+        one.features.endpoints.ctx, found.id
+    )  # the last on ``other``, from which the host has not gone yet
     (mine,) = {*own(one)} & {*one.endpoints.on(full.id)}
-    await detach(one, mine, force=True)
+    await detach(one.features.endpoints.ctx, mine, force=True)
 
     async def refuse(_cluster, _network):
         raise Unavailable("network is full")
 
     monkeypatch.setattr(hostaccess, "_create", refuse)
     with pytest.raises(Unavailable, match="full"):
-        await hostaccess.keep_all(one)
+        await hostaccess.keep_all(one.features.endpoints.ctx)
     assert own(one) == []
 
 
@@ -133,7 +135,7 @@ async def test_other_networks_have_none():
     (one,) = world.hosts
     await create_network(one, NetworkRequest("blue"))
     await attach(one, ask(1))
-    await hostaccess.keep_all(one)
+    await hostaccess.keep_all(one.features.endpoints.ctx)
     assert own(one) == []
 
 
@@ -142,7 +144,7 @@ async def without_its_own():
     (host,) = World().hosts
     network = await made(host.world, subnets=("10.1.0.0/24",))
     await attach(host, ask(1))
-    await detach(host, *own(host), force=True)
+    await detach(host.features.endpoints.ctx, *own(host), force=True)
     return host, network
 
 
@@ -152,7 +154,7 @@ async def test_it_is_made_once_however_many_see_to_it_and_is_called_after_the_ho
     host.disk.batches.clear()
     async with trio.open_nursery() as nursery:
         for _ in range(3):
-            nursery.start_soon(hostaccess.keep, host, network)
+            nursery.start_soon(hostaccess.keep, host.features.endpoints.ctx, network)
     (id_,), device, now = own(host), names.host(network.id), host.wall_ms()
     ips, mac, version = (bytes((10, 1, 0, 4)),), names.endpoint_mac(id_), Version(now, 0, host.me)
     endpoint = Endpoint(network.id, host.me, "rack-1-a.b", 4, ips, mac, device, created_ms=now)
@@ -169,7 +171,7 @@ async def test_its_address_is_free_again_where_the_disk_refuses():
     host, network = await without_its_own()
     host.disk.full = True
     with pytest.raises(Unavailable):
-        await hostaccess.keep(host, network)
+        await hostaccess.keep(host.features.endpoints.ctx, network)
     assert free_counts(host) == {network.id: 1}
 
 
@@ -188,7 +190,7 @@ async def test_an_endpoint_without_an_attachment_does_not_keep_it():
     network = await made(host.world)
     del host.attachments[(await attach(host, ask(1))).id]
     for _ in range(2):
-        await hostaccess.keep(host, network)
+        await hostaccess.keep(host.features.endpoints.ctx, network)
         assert own(host) == []
 
 

@@ -24,7 +24,7 @@ pytestmark = pytest.mark.usefixtures("inline_threads")
 
 async def detaching(cluster):
     for id_ in [*cluster.attachments]:
-        await detach(cluster, id_)
+        await detach(cluster.features.endpoints.ctx, id_)
 
 
 async def removing(cluster):
@@ -35,7 +35,12 @@ async def removing(cluster):
 async def widening(cluster):
     (network,) = cluster.networks.values()
     if len(network.subnets) == 1:
-        await update_network(cluster, "blue", NetworkUpdate(add_subnets=("10.2.0.0/24",)))
+        await update_network(
+            cluster,
+            cluster.features.networks.grant_requests,
+            "blue",
+            NetworkUpdate(add_subnets=("10.2.0.0/24",)),
+        )
 
 
 async def blue_with_the_host(cluster):

@@ -11,7 +11,6 @@ from msgspec.structs import replace
 
 from meshd.endpoints import hostaccess, inherited, lan
 from meshd.endpoints.adopt import adopt_no_more
-from meshd.endpoints.adoption import Adoption
 from meshd.endpoints.detach import detach, detach_all
 from meshd.endpoints.orphans import Orphans, namespace_ended
 from meshd.endpoints.reclaim import reclaim_and_retry
@@ -52,7 +51,7 @@ async def test_an_endpoint_is_a_device_on_its_parent_with_its_own_mark_and_mac(a
     )  # fmt: skip
     assert made.attachment.host_if == made.attachment.peer_if == container_device.name
     assert (made.attachment.parent, made.attachment.parent_index) == (ETH.name, ETH.index)
-    assert await detach(cluster, made.id)
+    assert await detach(cluster.features.endpoints.ctx, made.id)
     assert cluster.kernel.links == {}
 
 
@@ -63,7 +62,7 @@ async def test_an_address_asked_for_by_name_comes_back_with_its_id_and_mac_once_
     await make(cluster)
     first = await attach(cluster, ask(cookie=1, ips=("10.44.0.9",)))
     cluster.kernel.fail_delete = KernelError("deleting", errno=16)
-    await detach(cluster, first.id)
+    await detach(cluster.features.endpoints.ctx, first.id)
     assert first.attachment.host_if in cluster.kernel.links
     cluster.kernel.fail_delete, make_container_device = None, cluster.kernel.lan.make_container_device
 
@@ -195,9 +194,9 @@ async def test_a_vlan_sub_interface_is_made_when_missing_and_goes_with_its_last_
     ends = [await attach(cluster, ask(cookie=n)) for n in (1, 2)]
     assert cluster.kernel.links["eth0.10"] == names.alias(cluster.mark, network.id)
     assert cluster.kernel.links[ends[0].attachment.host_if].parent == 10
-    await detach(cluster, ends[0].id)
+    await detach(cluster.features.endpoints.ctx, ends[0].id)
     assert "eth0.10" in cluster.kernel.links
-    await detach(cluster, ends[1].id)
+    await detach(cluster.features.endpoints.ctx, ends[1].id)
     assert cluster.kernel.links == {}
 
 
@@ -233,7 +232,7 @@ async def test_one_that_the_operator_made_is_used_and_left(autojump_clock):
     cluster.kernel.lan.devices["eth0.10"] = msgspec.structs.replace(ETH, name="eth0.10")
     await make(cluster, parent="eth0.10")
     made = await attach(cluster, ask())
-    await detach(cluster, made.id)
+    await detach(cluster.features.endpoints.ctx, made.id)
     assert "eth0.10" in cluster.kernel.lan.devices
 
 
@@ -266,10 +265,10 @@ async def test_a_vlan_sub_interface_stays_while_another_programs_device_is_on_it
     await make(cluster, parent="eth0.10")
     made = await attach(cluster, ask())
     cluster.kernel.lan.upper = Upper("macvlan")
-    await detach(cluster, made.id)
+    await detach(cluster.features.endpoints.ctx, made.id)
     assert [*cluster.kernel.links] == ["eth0.10"]
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(lan.sweep, cluster)
+        nursery.start_soon(lan.sweep, cluster, cluster.features.endpoints.adoption)
         await trio.sleep(lan.LEAVING_WAIT_S / 2)
         cluster.kernel.lan.upper = None  # its namespace was being dismantled
     assert cluster.kernel.links == {}
@@ -376,9 +375,9 @@ async def test_a_passthru_endpoint_whose_container_is_gone_leaves_the_parent_to_
     await make(cluster, mode="passthru")
     await attach(cluster, ask())
     with pytest.raises(Conflict, match="allows only one"):
-        await reclaim_and_retry(cluster, lambda: attach(cluster, ask(cookie=6)))
+        await reclaim_and_retry(cluster.features.endpoints.ctx, lambda: attach(cluster, ask(cookie=6)))
     cluster.kernel.links.clear()
-    again = await reclaim_and_retry(cluster, lambda: attach(cluster, ask(cookie=6)))
+    again = await reclaim_and_retry(cluster.features.endpoints.ctx, lambda: attach(cluster, ask(cookie=6)))
     assert [*cluster.attachments] == [again.id]
 
 
@@ -398,9 +397,9 @@ async def test_a_vlan_sub_interface_is_made_again_with_its_parent_and_not_before
     devices["eth0"] = ETH
     await lan.tend(cluster)
     assert list(cluster.kernel.links) == ["eth0.10"]
-    await lan.sweep(cluster)
+    await lan.sweep(cluster, cluster.features.endpoints.adoption)
     assert list(cluster.kernel.links) == ["eth0.10"], "who lost it still wants it"
-    await detach(cluster, made.id)
+    await detach(cluster.features.endpoints.ctx, made.id)
     assert cluster.kernel.links == {}
     await lan.tend(cluster)
     assert cluster.kernel.links == {}, "nobody wants it"
@@ -417,10 +416,10 @@ async def test_a_vlan_sub_interface_that_the_host_uses_by_now_outlasts_its_last_
     made = await attach(cluster, ask())
     devices = cluster.kernel.lan.devices
     unused, devices["eth0.10"] = devices["eth0.10"], msgspec.structs.replace(devices["eth0.10"], **taken)
-    await detach(cluster, made.id)
+    await detach(cluster.features.endpoints.ctx, made.id)
     assert list(cluster.kernel.links) == ["eth0.10"]
     devices["eth0.10"] = unused
-    await lan.sweep(cluster)
+    await lan.sweep(cluster, cluster.features.endpoints.adoption)
     assert cluster.kernel.links == {}
 
 
@@ -432,12 +431,12 @@ async def test_who_lost_a_device_is_told_of_once_and_released_with_its_namespace
     request = AttachRequest("yard", Netns(5, BOOT, str(here)))
     made = await attach(cluster, request)
     cluster.reconciler.lost = {made.id: WHY}
-    orphans = Orphans()
+    orphans = Orphans(cluster.features.endpoints.ctx)
     for _ in range(2):
-        assert text_of(await orphans.look(cluster)) == f"{made.endpoint.name}: {WHY}"
+        assert text_of(await orphans.look()) == f"{made.endpoint.name}: {WHY}"
     assert [event["kind"] for event in cluster.events.kept()].count("endpoint-stale") == 1
     here.unlink()
-    assert text_of(await orphans.look(cluster)) == ""
+    assert text_of(await orphans.look()) == ""
     assert made.id not in cluster.endpoints
 
 
@@ -462,8 +461,8 @@ async def test_a_host_reaches_its_own_containers_on_the_lan_by_a_device_of_its_o
     )  # fmt: skip
     assert {*wanted.routes} == {Route(shim, each.endpoint.ips[0], ip) for each in made}
     for each in made:
-        await detach(cluster, each.id)
-    await hostaccess.keep(cluster, network)
+        await detach(cluster.features.endpoints.ctx, each.id)
+    await hostaccess.keep(cluster.features.endpoints.ctx, network)
     assert shim not in desired(cluster.view()).links
     assert free_counts(cluster) == {}
 
@@ -474,14 +473,14 @@ async def test_the_hosts_own_device_goes_before_the_vlan_sub_interface_that_it_i
     made = await attach(cluster, ask())
     shim = names.shim(network.id)
     assert made.warnings == ()
-    await detach(cluster, made.id)
+    await detach(cluster.features.endpoints.ctx, made.id)
     assert [*cluster.attachments.values()] == [
         Attachment(BOOT, HOST_NETNS, "", shim, shim, shim, parent="eth0.10")
     ]
     before(
         cluster.reconciler, "settled", lambda: seen.append(([*cluster.attachments], [*cluster.kernel.links]))
     )
-    await hostaccess.keep(cluster, network)
+    await hostaccess.keep(cluster.features.endpoints.ctx, network)
     assert (seen, cluster.kernel.links) == ([([], ["eth0.10"])], {})
 
 
@@ -532,7 +531,7 @@ async def test_a_card_that_goes_while_it_is_waited_for_is_waited_for_no_longer(a
     network = await make(cluster, subnets=("10.44.0.0/24", "fd44::/64"), gateways=())
     card = cluster.kernel.lan.devices["eth0"] = replace(ETH, solicits="soon")
     after(cluster.reconciler, "in_kernel_thread", cluster.kernel.lan.devices.clear)
-    async with lan.place(cluster, network, None) as where:
+    async with lan.place(cluster, cluster.features.endpoints.adoption, network, None) as where:
         assert (where.parent, trio.current_time()) == (card, 0.05)
 
 
@@ -589,24 +588,24 @@ def test_only_a_vlan_sub_interface_or_an_unnoted_parent_may_be_ours(parent, may)
 async def test_a_vlan_sub_interface_is_kept_while_an_endpoint_is_made_on_it(autojump_clock):
     cluster = lab()
     network = await make(cluster, parent="eth0.10")
-    async with lan.place(cluster, network, None):
-        await lan.sweep(cluster)
+    async with lan.place(cluster, cluster.features.endpoints.adoption, network, None):
+        await lan.sweep(cluster, cluster.features.endpoints.adoption)
         assert [*cluster.kernel.links] == ["eth0.10"]
-    assert await waits_for(cluster.locks.lan, lan.sweep, cluster)
+    assert await waits_for(cluster.locks.lan, lan.sweep, cluster, cluster.features.endpoints.adoption)
     assert cluster.kernel.links == {}
 
 
 async def test_a_vlan_sub_interface_stays_under_a_container_that_waits_to_be_adopted(autojump_clock):
     cluster = lab()
     network = await make(cluster, parent="eth0.10")
-    async with lan.place(cluster, network, None):
-        cluster.part(Adoption).waiting["mu1"] = RunningEndpoint(
+    async with lan.place(cluster, cluster.features.endpoints.adoption, network, None):
+        cluster.features.endpoints.adoption.waiting["mu1"] = RunningEndpoint(
             b"e" * 16, network.id, "mu1", "eth0", b"", (), parent="eth0.10"
         )
-    await lan.sweep(cluster)
+    await lan.sweep(cluster, cluster.features.endpoints.adoption)
     assert [*cluster.kernel.links] == ["eth0.10"]
-    adopt_no_more(cluster)
-    await lan.sweep(cluster)
+    adopt_no_more(cluster, cluster.features.endpoints.adoption)
+    await lan.sweep(cluster, cluster.features.endpoints.adoption)
     assert cluster.kernel.links == {}
 
 
@@ -619,7 +618,7 @@ async def test_devices_on_a_parent_are_made_once_and_one_at_a_time(autojump_cloc
     await attach(cluster, ask())
     del fake.devices["eth0.10"]
     for _ in range(2):
-        await Orphans().look(cluster)
+        await Orphans(cluster.features.endpoints.ctx).look()
     assert made == [("eth0.10", 2, 10, True), ("macvlan", True), ("eth0.10", 2, 10, True)]
 
 
@@ -649,7 +648,9 @@ async def test_a_vlan_sub_interface_goes_where_its_last_user_ends_together_with_
     cluster = lab()
     await make(cluster, parent="eth0.10")
     await networks.create_network(cluster, NetworkRequest("blue"))
-    await detach_all(cluster, [(await attach(cluster, each)).id for each in (ask(), ask("blue", 6))])
+    await detach_all(
+        cluster.features.endpoints.ctx, [(await attach(cluster, each)).id for each in (ask(), ask("blue", 6))]
+    )
     assert cluster.kernel.links == {}
 
 
@@ -661,7 +662,7 @@ async def test_what_the_kernel_refuses_of_vlan_sub_interfaces_fails_neither_hous
     made = await attach(cluster, ask())
     cluster.kernel.lan.parent = refuse
     await lan.tend(cluster)
-    assert await detach(cluster, made.id)
+    assert await detach(cluster.features.endpoints.ctx, made.id)
 
 
 @pytest.mark.parametrize("step", ["make_vlan", "ask", "make_container_device"])
@@ -693,7 +694,7 @@ async def test_a_card_that_is_gone_is_not_made_again_and_a_detach_from_one_lists
     made = await attach(cluster, ask())
     cluster.kernel.lan.devices, cluster.kernel.lan.vlans = {}, None
     await lan.tend(cluster)
-    await detach(cluster, made.id)
+    await detach(cluster.features.endpoints.ctx, made.id)
     assert cluster.kernel.lan.devices == cluster.kernel.links == {}
 
 

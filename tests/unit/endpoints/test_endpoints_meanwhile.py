@@ -52,7 +52,7 @@ async def test_an_address_that_another_host_attaches_meanwhile_is_that_hosts():
     one, two = World(2).hosts
     await made(one)
     before = await attach(one, ask(ips=("10.1.0.9",)))
-    await detach(one, before.id)
+    await detach(one.features.endpoints.ctx, before.id)
     ended = one.store.get(Kind.ENDPOINT, before.id)
     there = msgspec.structs.replace(before.endpoint, host=two.me)
     version = Version(ended.version.incarnation + 1, MOVED, two.me)
@@ -105,7 +105,7 @@ async def test_an_attach_under_a_former_id_can_be_waited_for_by_that_id(nursery)
     (host,) = World().hosts
     await made(host)
     former = await attach(host, ask(ips=("10.1.0.9",)))
-    await detach(host, former.id)
+    await detach(host.features.endpoints.ctx, former.id)
     goes_on = trio.Event()
     before(host, "commit", goes_on.wait)
     nursery.start_soon(attach, host, ask(ips=("10.1.0.9",)))

@@ -8,7 +8,6 @@ from msgspec.structs import replace
 from meshd.endpoints import amend
 from meshd.endpoints.detach import detach
 from meshd.endpoints.records import following
-from meshd.endpoints.voided import Voided
 from meshd.model import Item, Kind, Released, Version
 from meshd.networks import networks
 from meshd.plan import names
@@ -63,7 +62,7 @@ async def test_a_later_container_with_the_same_address_gets_nothing(here, autoju
     web = await lose_endpoint(here, THERE)
     async with here.up() as cluster:
         await in_sync(cluster)
-        await detach(cluster, id_ := adopted_id(cluster))
+        await detach(cluster.features.endpoints.ctx, id_ := adopted_id(cluster))
         later = await here.run(cluster, "later", ips=("10.1.0.2",))
         assert later.id == id_
         await cluster.commit([told_by_peer(web, **LOST)])
@@ -121,7 +120,7 @@ async def test_the_tombstone_of_an_earlier_container_does_not_disconnect_an_adop
         cluster.gossip.pump()
         assert cluster.store.get(Kind.ENDPOINT, id_).dead
         await cluster.reconciler.settled()
-        await cluster.part(Voided).revive()
+        await cluster.features.endpoints.voided.revive()
         await in_sync(cluster)
         assert (cluster.endpoints[id_], here.state.links) == (adopted, links)
 
@@ -139,7 +138,7 @@ async def test_a_floor_from_after_the_backup_deletes_nothing_in_the_kernel(here,
         cluster.gossip.pump()
         await cluster.reconciler.settled()
         assert here.state == before
-        await cluster.part(Voided).revive()
+        await cluster.features.endpoints.voided.revive()
         await in_sync(cluster)
         assert (cluster.store.body(Kind.ENDPOINT, web.id), here.state) == (web.endpoint, before)
 

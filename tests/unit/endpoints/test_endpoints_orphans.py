@@ -24,7 +24,7 @@ async def orphaned(count=1):
 @pytest.mark.parametrize(("count", "more"), [(5, []), (7, ["and 2 more endpoints"])])
 async def test_five_are_named_and_the_others_counted(autojump_clock, count, more):
     cluster, _ = await orphaned(count)
-    assert (text_of(await Orphans().look(cluster))).split("; ") == [
+    assert (text_of(await Orphans(cluster.features.endpoints.ctx).look())).split("; ") == [
         f"e{n}: no parent" for n in range(5)
     ] + more
 
@@ -33,14 +33,14 @@ async def test_five_are_named_and_the_others_counted(autojump_clock, count, more
 async def test_one_whose_record_is_gone_is_not_named(autojump_clock, record):
     cluster, made = await orphaned()
     del getattr(cluster, record)[made.id]
-    assert text_of(await Orphans().look(cluster)) == ""
+    assert text_of(await Orphans(cluster.features.endpoints.ctx).look()) == ""
 
 
 async def test_each_loss_of_the_device_is_an_event(autojump_clock):
     cluster, made = await orphaned()
-    orphans = Orphans()
+    orphans = Orphans(cluster.features.endpoints.ctx)
     for cluster.reconciler.lost in ({made.id: "first"}, {}, {made.id: "second"}):
-        await orphans.look(cluster)
+        await orphans.look()
     told = [(e["id"], e["why"]) for e in cluster.events.kept() if e["kind"] == "endpoint-stale"]
     assert told == [(made.id.hex(), "first"), (made.id.hex(), "second")]
 
@@ -53,7 +53,11 @@ async def test_a_device_is_renewed_under_its_lock_and_with_the_warnings_of_its_p
 
 async def test_one_that_is_released_meanwhile_gets_no_device(autojump_clock):
     cluster, made = await orphaned()
-    before(cluster.reconciler, "in_kernel_thread", lambda: release(cluster, [made.id]))
+    before(
+        cluster.reconciler,
+        "in_kernel_thread",
+        lambda: release(cluster, cluster.features.addresses.former_addresses, [made.id]),
+    )
     with pytest.raises(Conflict, match="endpoint e0 was detached in the meantime"):
         await attach(cluster, ask(cookie=1))
     assert cluster.kernel.links == {}
@@ -75,7 +79,7 @@ async def test_each_is_released_with_its_namespace_or_else_an_event(autojump_clo
     ids = [*cluster.reconciler.lost]
     for id_ in ids[2:]:
         cluster.attachments[id_] = replace(cluster.attachments[id_], netns_path=str(tmp_path / "gone"))
-    await Orphans().look(cluster)
+    await Orphans(cluster.features.endpoints.ctx).look()
     told = {bytes.fromhex(e["id"]) for e in cluster.events.kept() if e["kind"] == "endpoint-stale"}
     assert told == {*cluster.endpoints} == {*ids[:2]}
 

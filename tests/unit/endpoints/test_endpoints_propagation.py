@@ -186,7 +186,7 @@ async def test_a_host_answers_once_its_kernel_has_what_was_asked_about_and_not_a
         (one.me, b"?" * 16, 1),
     ):
         await reach.asked(peer, RowsAsk(endpoint, seq))
-    await detach(one, item.id)
+    await detach(one.features.endpoints.ctx, item.id)
     await reach.asked(one.me, RowsAsk(item.id, item.seq))
     assert world.said == []
 
@@ -220,7 +220,7 @@ async def test_nobody_is_away_who_is_no_member_or_where_the_network_is_the_lan(w
 
 async def test_a_tombstone_is_not_said_to_be_in_the_kernel(world):
     one, two, _ = world.hosts
-    await detach(one, world.found[0].id)
+    await detach(one.features.endpoints.ctx, world.found[0].id)
     await Propagation(two).asked(one.me, RowsAsk(world.found[0].id, item_of(world).seq))
     assert world.said == []
 

@@ -60,7 +60,7 @@ async def test_a_port_is_one_endpoints_and_free_again_when_that_is_gone():
     name = found.endpoint.name
     await refused(host, Conflict, rf"port 8085/tcp of this host is already used by endpoint {name}", "8085:1")
     await attach(host, ask("8085:1/udp", cookie=8))
-    await detach(host, found.id)
+    await detach(host.features.endpoints.ctx, found.id)
     await attach(host, ask("8085:1", cookie=9))
 
 
@@ -72,7 +72,11 @@ async def test_the_vxlan_port_is_never_published_for_all_that_comes_by_it_would_
     await attach(host, ask(f"{port}:80"))
     assert [
         one.first
-        for one in await choose(host, [Choice(Publication.parse(f"{port}:80/udp"), port + 1, False)])
+        for one in await choose(
+            host,
+            host.features.services.served,
+            [Choice(Publication.parse(f"{port}:80/udp"), port + 1, False)],
+        )
     ] == [port + 1]
 
 
@@ -175,7 +179,7 @@ async def test_a_port_that_another_cluster_publishes_here_is_refused_and_never_c
     )
     await attach(host, ask("8080:80/udp"))
     (wanted,) = (Publication.parse("8080:80"),)
-    (chosen,) = await choose(host, [Choice(wanted, 8081, anywhere=False)])
+    (chosen,) = await choose(host, host.features.services.served, [Choice(wanted, 8081, anywhere=False)])
     assert chosen.first == 8081
 
 
@@ -233,7 +237,10 @@ async def chosen_ports(host, *inner, last=9009, anywhere=False, fixed=()):
     """Choose a host port from 9000 on for each port of a container. A random choice begins at the ninth."""
     host.entropy = lambda size: (8).to_bytes(size, "big")
     wanted = [Choice(Publication.parse(f"9000:{port}"), last, anywhere) for port in inner]
-    return {str(one) for one in await choose(host, wanted, map(Publication.parse, fixed))}
+    return {
+        str(one)
+        for one in await choose(host, host.features.services.served, wanted, map(Publication.parse, fixed))
+    }
 
 
 async def test_a_chosen_port_is_the_first_that_nobody_has_or_is_about_to_have():
@@ -245,7 +252,7 @@ async def test_a_chosen_port_is_the_first_that_nobody_has_or_is_about_to_have():
         Listener(UDP, (4,), None, 9004, 0),
     ]
     await attach(host, ask("9001:80"))
-    with reserved(host, [Publication.parse("9002:80")], b"e" * 16):
+    with reserved(host, host.features.services.served, [Publication.parse("9002:80")], b"e" * 16):
         assert await chosen_ports(host, 80, 81, fixed=["9003:22"]) == {"9003:22/tcp", "9004-9005:80-81/tcp"}
 
 
@@ -290,7 +297,10 @@ async def test_a_port_from_a_named_range_does_not_part_random_ones():
         Choice(Publication.parse(text), 9999, anywhere)
         for text, anywhere in (("9000:80", True), ("22:22", False), ("9000:81", True))
     ]
-    assert {*map(str, await choose(host, wanted))} == {"22:22/tcp", "9000-9001:80-81/tcp"}
+    assert {*map(str, await choose(host, host.features.services.served, wanted))} == {
+        "22:22/tcp",
+        "9000-9001:80-81/tcp",
+    }
 
 
 @pytest.mark.parametrize("address", [HERE, LOOPBACK])

@@ -41,12 +41,12 @@ async def test_what_moved_and_was_attached_there_twice_stays_gone_for_a_host_tha
     found = await attach(one, ask(ips=BOTH[:1]))
     hears = deaf.take
     deaf.take = lambda item: None if item.kind == Kind.ENDPOINT else hears(item)
-    await detach(one, found.id)
+    await detach(one.features.endpoints.ctx, found.id)
     for _ in range(2):
         assert (await attach(two, ask(ips=BOTH[:1]))).id == found.id
-        await detach(two, found.id)
+        await detach(two.features.endpoints.ctx, found.id)
     for number in range(3):
-        await detach(two, (await attach(two, ask(100 + number))).id)
+        await detach(two.features.endpoints.ctx, (await attach(two, ask(100 + number))).id)
     await two.commit([Item(Kind.HOST, two.me, Version(0, 0, two.me), two.hosts[two.me])])
     while written := two.store.collect(two.me):
         await two.commit(written)

@@ -36,7 +36,7 @@ async def host_with(subnet="10.1.0.0/24", driver="overlay"):
 
 
 async def attach(host, request):
-    return await reclaim_and_retry(host, lambda: attach_once(host, request))
+    return await reclaim_and_retry(host.features.endpoints.ctx, lambda: attach_once(host, request))
 
 
 def ask(cookie, **asked):
@@ -91,10 +91,10 @@ async def test_a_network_goes_with_endpoints_that_are_gone_but_not_with_one_that
     ended, lives = [await attach(host, ask(number)) for number in (7, 8)]
     host.kernel.links.pop(ended.attachment.host_if)
     with pytest.raises(Conflict, match="has 2 endpoints"):
-        await reclaim_and_retry(host, lambda: remove_network(host, "blue"))
+        await reclaim_and_retry(host.features.endpoints.ctx, lambda: remove_network(host, "blue"))
     assert {*host.attachments} == {ended.id, lives.id}
     host.kernel.links.pop(lives.attachment.host_if)
-    await reclaim_and_retry(host, lambda: remove_network(host, "blue"))
+    await reclaim_and_retry(host.features.endpoints.ctx, lambda: remove_network(host, "blue"))
     assert not host.attachments
 
 
@@ -130,7 +130,7 @@ async def test_what_is_being_made_for_a_caller_that_was_killed_is_waited_for(wha
 async def test_a_network_is_removed_once_the_attach_of_a_caller_that_was_killed_has_ended(autojump_clock):
     host = await host_with()
     async with attaching_for_one_that_was_killed(host):
-        await reclaim_and_retry(host, lambda: remove_network(host, "blue"))
+        await reclaim_and_retry(host.features.endpoints.ctx, lambda: remove_network(host, "blue"))
     assert not host.attachments
 
 
@@ -208,7 +208,7 @@ async def test_nothing_is_tried_again_where_the_holder_could_not_be_released():
         raise errors.pop()
 
     with pytest.raises(InUse):
-        await reclaim_and_retry(host, attempt)
+        await reclaim_and_retry(host.features.endpoints.ctx, attempt)
 
 
 async def test_only_the_holder_makes_way_whoever_else_runs_or_is_gone():

@@ -10,7 +10,6 @@ from meshd.endpoints.detach import detach
 from meshd.endpoints.request import AttachRequest, Netns
 from meshd.endpoints.reserved import RESERVED_S
 from meshd.errors import Conflict, Unavailable
-from meshd.hosts.own_record import OwnRecord
 from meshd.model import text_ip
 from meshd.networks.networks import create_network
 from meshd.state.networks.request import NetworkRequest
@@ -29,14 +28,14 @@ async def test_an_address_asked_for_by_name_goes_with_its_other_half_wherever_th
     world = World()
     (host,) = world.hosts
     network = await dual(world)
-    first = await reserved.reserve(host, network, V4, None)
+    first = await reserved.reserve(host.features.endpoints.ctx, network, V4, None)
     half = next(ip for ip in first.allotted.ips if len(ip) == 16)
     elsewhere = ip_network("fd00:1::ff00/120")
     assert ip_address(half) not in elsewhere
-    second = await reserved.reserve(host, network, V6, half, elsewhere)
+    second = await reserved.reserve(host.features.endpoints.ctx, network, V6, half, elsewhere)
     assert (second.endpoint, second.families) == (first.endpoint, {4, 6})
-    third = await reserved.reserve(host, network, V4, None)
-    fourth = await reserved.reserve(host, network, V6, None, elsewhere)
+    third = await reserved.reserve(host.features.endpoints.ctx, network, V4, None)
+    fourth = await reserved.reserve(host.features.endpoints.ctx, network, V6, None, elsewhere)
     assert fourth.endpoint != third.endpoint, "any address must be in the range"
     assert all(ip_address(ip) in elsewhere for ip in fourth.allotted.ips if len(ip) == 16)
 
@@ -44,10 +43,10 @@ async def test_an_address_asked_for_by_name_goes_with_its_other_half_wherever_th
 async def test_an_address_whose_endpoint_never_comes_is_free_again():
     world = World()
     (host,) = world.hosts
-    await reserved.reserve(host, await dual(world), V4, None)
-    reserved.expire(host, host.now() + RESERVED_S - 1)
+    await reserved.reserve(host.features.endpoints.ctx, await dual(world), V4, None)
+    reserved.expire(host, host.features.endpoints.adoption, host.now() + RESERVED_S - 1)
     assert free_counts(host)
-    reserved.expire(host, host.now() + RESERVED_S)
+    reserved.expire(host, host.features.endpoints.adoption, host.now() + RESERVED_S)
     assert free_counts(host) == host.locks.reserved == {}
 
 
@@ -61,7 +60,11 @@ async def host():
 
 async def reserve(host, subnet, want=None, within=None, network=None):
     return await reserved.reserve(
-        host, network or host.blue, subnet, want and packed(want), within and ip_network(within)
+        host.features.endpoints.ctx,
+        network or host.blue,
+        subnet,
+        want and packed(want),
+        within and ip_network(within),
     )
 
 
@@ -112,7 +115,7 @@ async def test_a_named_address_is_reserved_for_a_minute_wherever_the_range_lies(
 async def test_a_host_that_drains_and_a_network_that_is_being_removed_reserve_nothing(host):
     with host.locks.closing(host.blue.id, "blue"), pytest.raises(Conflict, match="being removed"):
         await reserve(host, V4)
-    await host.part(OwnRecord).drain(True)
+    await host.features.hosts.own_record.drain(True)
     with pytest.raises(Unavailable, match="draining"):
         await reserve(host, V4)
 
@@ -120,17 +123,19 @@ async def test_a_host_that_drains_and_a_network_that_is_being_removed_reserve_no
 async def test_a_reservation_is_taken_or_dropped_once_and_alone(host):
     taken, dropped, kept = [await reserve(host, V4) for _ in range(3)]
     for expected in (taken, None):
-        assert await reserved.take(host, host.blue, taken.allotted.ips) == expected
-        reserved.drop(host, host.blue.id, dropped.allotted.ips[0])
+        assert await reserved.take(host.features.endpoints.ctx, host.blue, taken.allotted.ips) == expected
+        reserved.drop(host, host.features.endpoints.adoption, host.blue.id, dropped.allotted.ips[0])
     assert ([*host.locks.reserved.values()], free_counts(host)) == ([kept], {host.blue.id: 2})
 
 
 async def test_addresses_that_were_reserved_one_by_one_become_one_endpoints(host):
     first, _ = await reserve(host, V4), await reserve(host, V6, "fd00:1::9")
-    both = await reserved.take(host, host.blue, (packed("10.1.0.2"), packed("fd00:1::9")))
+    both = await reserved.take(
+        host.features.endpoints.ctx, host.blue, (packed("10.1.0.2"), packed("fd00:1::9"))
+    )
     assert (both.endpoint, ips(both), both.named) == (first.endpoint, ["10.1.0.2", "fd00:1::9"], True)
     assert host.usage.of(host.blue.id).holders == {2: (both.endpoint,), 9: (both.endpoint,)}
-    reserved.free(host, host.blue.id, both.endpoint)
+    reserved.free(host, host.features.endpoints.adoption, host.blue.id, both.endpoint)
     assert free_counts(host) == host.locks.reserved == {}
 
 
@@ -139,14 +144,19 @@ async def test_addresses_that_cannot_become_one_endpoints_are_all_free_again(hos
     await reserve(host, V6, "fd00:1::9")
     host.disk.full = True
     with pytest.raises(Unavailable):
-        await reserved.take(host, host.blue, (packed("10.1.0.2"), packed("fd00:1::9")))
+        await reserved.take(host.features.endpoints.ctx, host.blue, (packed("10.1.0.2"), packed("fd00:1::9")))
     assert free_counts(host) == host.locks.reserved == {}
 
 
 async def test_an_address_without_a_counterpart_gets_one_of_the_other_family_when_it_is_taken(host):
     alone = await reserve(host, V6, "fd00:1::dead:beef")
     assert ips(alone) == ["fd00:1::dead:beef"]
-    assert [len(ip) for ip in (await reserved.take(host, host.blue, alone.allotted.ips)).allotted.ips] == [
+    assert [
+        len(ip)
+        for ip in (
+            await reserved.take(host.features.endpoints.ctx, host.blue, alone.allotted.ips)
+        ).allotted.ips
+    ] == [
         4,
         16,
     ]
@@ -157,11 +167,11 @@ async def test_an_endpoint_has_its_reservations_id_or_the_former_one_of_a_named_
     red = await create_network(host, NetworkRequest("red", subnets=("10.2.0.0/30",)))
     request = AttachRequest("red", Netns(7, BOOT), ips=("10.2.0.2",))
     former = await attach(host, request)
-    await detach(host, former.id)
+    await detach(host.features.endpoints.ctx, former.id)
     earlier = await reserve(host, ip_network("10.2.0.0/30"), want, network=red)
     found = await attach(host, request, reserved=earlier)
     assert found.id == (former.id if want else earlier.endpoint)
-    reserved.free(host, red.id, found.id)
+    reserved.free(host, host.features.endpoints.adoption, red.id, found.id)
     assert free_counts(host) == {red.id: 1}
 
 
@@ -173,14 +183,14 @@ async def test_on_the_lan_strangers_are_passed_over_and_the_vlan_sub_interface_g
     host.kernel.lan.held = {packed("10.44.0.1"): STRANGER}
     assert ips(await reserve(host, ip_network("10.44.0.0/24"), network=yard)) == ["10.44.0.2"]
     async with trio.open_nursery() as host.world.nursery:
-        reserved.drop(host, yard.id, packed("10.44.0.2"))
+        reserved.drop(host, host.features.endpoints.adoption, yard.id, packed("10.44.0.2"))
     assert host.kernel.links == {}
 
 
 async def test_a_reservation_expires_also_where_its_network_is_gone(host):
     await reserve(host, V4)
     del host.networks[host.blue.id]
-    reserved.expire(host, 1060)
+    reserved.expire(host, host.features.endpoints.adoption, 1060)
     assert free_counts(host) == {}
 
 
@@ -215,12 +225,12 @@ async def test_no_vlan_sub_interfaces_are_listed_for_a_reservation_that_can_have
     yard = await make(host, driver, **more)
     await reserve(host, ip_network("10.44.0.0/24"), network=yard)
     host.background = lambda *job: jobs.append(job)
-    reserved.expire(host, 1060)
+    reserved.expire(host, host.features.endpoints.adoption, 1060)
     assert jobs == []
 
 
 async def test_all_reservations_expire_that_are_due_and_no_other(host):
     for host.world.time in (1000, 1001, 1002):
         last = await reserve(host, V4)
-    reserved.expire(host, 1061)
+    reserved.expire(host, host.features.endpoints.adoption, 1061)
     assert ([*host.locks.reserved.values()], free_counts(host)) == ([last], {host.blue.id: 1})

@@ -35,7 +35,7 @@ async def test_a_socket_that_came_later_is_told_of_until_one_of_both_has_gone():
     host.kernel.sockets = [Listener(TCP, (4,), None, 8080, 33), Listener(TCP, (4,), None, 8081, 0)]
     said = text_of(await shadowed(host))
     assert "on this host: 8080/tcp on every address (uid 33), published by endpoint web; " in said
-    await detach(host, found.id)
+    await detach(host.features.endpoints.ctx, found.id)
     assert text_of(await shadowed(host)) == ""
 
 

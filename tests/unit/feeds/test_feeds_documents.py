@@ -8,7 +8,6 @@ from msgspec.structs import replace
 from meshd.config import FeedSettings
 from meshd.errors import BadRequest, Forbidden, NotFound, Unavailable
 from meshd.feeds import documents
-from meshd.feeds.documents import Documents
 from meshd.feeds.feature import CONTESTED
 from meshd.http.errors import WrongMethod
 from meshd.http.exchange import Request
@@ -38,7 +37,9 @@ async def world(autojump_clock):
 
 
 async def get(host, feed, source=HOST, method="GET", **query):
-    response = await host.part(Documents).answer(source, Request(None, method, f"/{feed}", query, b""))
+    response = await host.features.feeds.documents.answer(
+        source, Request(None, method, f"/{feed}", query, b"")
+    )
     return json.loads(response.body)
 
 
@@ -55,7 +56,7 @@ async def routes(host, *args, **query):
 
 async def serve(host, name="web", network="blue", https=("shop.example.com",), ports=("53/udp", "80:8000")):
     host.world.time += 1
-    await manage.create(host, ServiceRequest(network, name, ports, https=https))
+    await manage.create(host.features.services.ctx, ServiceRequest(network, name, ports, https=https))
 
 
 def ip(attached):
@@ -81,10 +82,14 @@ async def test_a_route_leads_to_the_backends_that_take_connections(world):
     world.down.add(two.me)
     assert await routes(one) == {SHOP: urls(here)}
     world.down.discard(two.me)
-    await drain.set_draining(one, here.id, draining=True)
-    await manage.update(one, "web", ServiceUpdate(https=("WWW.example.com", "shop.example.com")))
+    await drain.set_draining(
+        one, one.features.endpoints.propagation, one.features.services.data_plane, here.id, draining=True
+    )
+    await manage.update(
+        one.features.services.ctx, "web", ServiceUpdate(https=("WWW.example.com", "shop.example.com"))
+    )
     assert await routes(one) == {f"{SHOP} || Host(`www.example.com`)": urls(there)}
-    await manage.update(one, "web", ServiceUpdate(https=()))
+    await manage.update(one.features.services.ctx, "web", ServiceUpdate(https=()))
     assert await routes(one) == {}
 
 
@@ -95,7 +100,7 @@ async def test_the_older_service_keeps_a_contested_name_even_without_backends(wo
     await serve(two, network="red", https=("shop.example.com", "blog.example.com"))
     assert await routes(one) == {SHOP: set(), "Host(`blog.example.com`)": urls(intruder)}
     assert "blue/web and red/web both claim the host name shop.example.com" in warning(one)
-    await manage.remove(one, "blue/web")
+    await manage.remove(one.features.services.ctx, "blue/web")
     assert await routes(one) == {f"Host(`blog.example.com`) || {SHOP}": urls(intruder)}
     assert not warning(one)
 

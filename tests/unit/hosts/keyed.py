@@ -19,7 +19,7 @@ def keyed(folder, hosts=3):
     host, *others = World(hosts).hosts
     host.operator = OPERATORS_KEY
     host.hosts = {id_: replace(each, operator=OPERATORS_KEY) for id_, each in host.hosts.items()}
-    host.ring_file = RingFile(str(folder), RING)
+    host.features.hosts.ring_file = RingFile(str(folder), RING)
     return host, *others
 
 

@@ -63,7 +63,7 @@ async def test_nothing_is_committed_without_both_signatures_for_this_host(tmp_pa
         {"roll": ""},
     ):
         with pytest.raises(BadRequest, match="nothing was changed"):
-            await expel.expel(host, signed(draft, **wrong))
+            await expel.expel(host, host.features.hosts.ring_file, signed(draft, **wrong))
     assert host.disk.batches == []
 
 
@@ -71,9 +71,14 @@ async def test_an_expulsion_hands_the_blocks_on_then_changes_the_ring_key_and_ha
     host, _, thief = keyed(tmp_path)
     await create_network(host, NetworkRequest("blue"))
     host.disk.batches.clear()
-    member, handed = await expel.expel(host, signed(expel.draft(host, "host3")))
+    member, handed = await expel.expel(
+        host, host.features.hosts.ring_file, signed(expel.draft(host, "host3"))
+    )
     assert (member.id, [each.to for each in handed]) == (thief.me, ["host1"])
-    assert await expel.expel(host, signed(expel.draft(host, "host3"))) == (member, handed)
+    assert await expel.expel(host, host.features.hosts.ring_file, signed(expel.draft(host, "host3"))) == (
+        member,
+        handed,
+    )
     kinds = [[item.kind for item in batch] for batch in host.disk.batches]
     assert kinds == [[Kind.ROLL, Kind.FORGOTTEN, Kind.MEMBER], [Kind.RING_KEY]]
     assert host.node.gate.current
@@ -82,10 +87,12 @@ async def test_an_expulsion_hands_the_blocks_on_then_changes_the_ring_key_and_ha
 
 async def test_an_expulsion_by_an_earlier_client_gets_its_roll_when_it_is_repeated(tmp_path):
     host, _, thief = keyed(tmp_path)
-    await expel.expel(host, signed(expel.draft(host, "host3"), roll="", roll_signature=""))
+    await expel.expel(
+        host, host.features.hosts.ring_file, signed(expel.draft(host, "host3"), roll="", roll_signature="")
+    )
     first_key = host.node.ring.key
     assert ({*host.node.authority.expelled}, host.node.authority.rolls) == ({thief.me}, {})
-    await expel.expel(host, signed(expel.draft(host, "host3")))
+    await expel.expel(host, host.features.hosts.ring_file, signed(expel.draft(host, "host3")))
     assert len(host.node.authority.rolls) == 1
     assert first_key not in host.node.sealer.keyring.keys
 
@@ -93,7 +100,7 @@ async def test_an_expulsion_by_an_earlier_client_gets_its_roll_when_it_is_repeat
 async def test_a_host_is_expelled_though_one_whose_clock_is_ahead_has_forgotten_it(tmp_path):
     host, other, thief = keyed(tmp_path)
     host.take(Item(Kind.FORGOTTEN, thief.me, Version(0, 2**52, other.me), Forgotten("host3", "host2")))
-    await expel.expel(host, signed(expel.draft(host, "host3")))
+    await expel.expel(host, host.features.hosts.ring_file, signed(expel.draft(host, "host3")))
     assert thief.me in host.node.authority.expelled
 
 
@@ -103,10 +110,10 @@ async def test_a_host_that_lacks_the_roll_of_an_expulsion_makes_no_key_until_it_
     body = Forgotten("host3", "host2", 1, 1, signature, b"r" * 16)
     host.take(Item(Kind.FORGOTTEN, thief.me, Version(1, 1, OTHER), body))
     with pytest.raises(Unavailable, match="has not received all records"):
-        await ringkeys.rotate(host, ringkeys.RotateRequest())
+        await ringkeys.rotate(host, host.features.hosts.ring_file, ringkeys.RotateRequest())
     with pytest.raises(Unavailable, match="has not received all records"):
-        await expel.expel(host, signed(expel.draft(host, "host2")))
-    await expel.expel(host, signed(expel.draft(host, "host3")))
+        await expel.expel(host, host.features.hosts.ring_file, signed(expel.draft(host, "host2")))
+    await expel.expel(host, host.features.hosts.ring_file, signed(expel.draft(host, "host3")))
     assert host.node.gate.current
 
 
@@ -115,8 +122,8 @@ async def test_a_host_that_trusts_another_operator_is_left_out_only_on_request(t
     host.hosts[second.me] = msgspec.structs.replace(host.hosts[second.me], operator=b"")
     draft = expel.draft(host, "host3")
     with pytest.raises(Conflict, match=r"^host2: a different operator"):
-        await expel.expel(host, signed(draft))
-    await expel.expel(host, signed(draft, leave_out=True))
+        await expel.expel(host, host.features.hosts.ring_file, signed(draft))
+    await expel.expel(host, host.features.hosts.ring_file, signed(draft, leave_out=True))
     assert host.forgotten
 
 
@@ -136,9 +143,9 @@ async def test_further_hosts_are_left_off_the_roll_on_request_also_afterwards(tm
     host.hosts[second.me] = msgspec.structs.replace(host.hosts[second.me], operator=b"")
     draft = expel.draft(host, "host4", ["host2"])
     assert ([each.name for each in draft.staying], draft.left_out) == (["host1", "host3"], ["host2", "sold"])
-    await expel.expel(host, signed(draft))
+    await expel.expel(host, host.features.hosts.ring_file, signed(draft))
     assert [host.node.authority.member(each.me) for each in (second, third)] == [False, True]
     key = host.node.ring.key
-    await expel.expel(host, signed(expel.draft(host, "host4", ["host3"])))
+    await expel.expel(host, host.features.hosts.ring_file, signed(expel.draft(host, "host4", ["host3"])))
     assert not host.node.authority.member(third.me)
     assert key not in host.node.sealer.keyring.keys

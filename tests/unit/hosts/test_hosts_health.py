@@ -8,7 +8,6 @@ from meshd.endpoints.request import AttachRequest, Netns
 from meshd.errors import KernelError
 from meshd.hosts import health, mtuwatch, rollback
 from meshd.hosts.health import STATUS_S, status_line, update_status_line
-from meshd.hosts.mtuwatch import MtuWatch
 from meshd.model import Network, Rank, Subnet
 from meshd.networks.networks import create_network
 from meshd.node.pathmtu import Path
@@ -20,12 +19,15 @@ from tests.support.world import World, attach
 def test_the_managers_line_counts_hosts_that_have_not_left_and_what_there_is_to_see_to():
     world = World(4)
     host = world.hosts[0]
-    assert status_line(host) == "STATUS=host1: hosts: 4 alive; 0 endpoints here; kernel in sync"
+    assert (
+        status_line(host, host.features.hosts.mtu_watch)
+        == "STATUS=host1: hosts: 4 alive; 0 endpoints here; kernel in sync"
+    )
     for other, rank in zip(world.hosts[2:], (Rank.FAILED, Rank.LEFT), strict=True):
         host.sees(other, rank)
     host.alarms.report(AlarmKind("disk")("full"))
     host.reconciler.found |= {"missing": ["a", "b"], "stale": ["c"]}
-    assert status_line(host) == (
+    assert status_line(host, host.features.hosts.mtu_watch) == (
         "STATUS=host1: hosts: 2 alive, 1 failed; 0 endpoints here; kernel 2 missing, 1 stale; 1 needing attention (meshctl status)"
     )
 
@@ -40,7 +42,7 @@ async def test_the_manager_is_told_what_has_changed_and_again_what_did_not_reach
         return reached
 
     monkeypatch.setattr(health, "notify", notify)
-    nursery.start_soon(update_status_line, host)
+    nursery.start_soon(update_status_line, host, host.features.hosts.mtu_watch)
     await trio.sleep(1.5 * STATUS_S)
     assert len(told) > 1
     reached = True
@@ -50,7 +52,7 @@ async def test_the_manager_is_told_what_has_changed_and_again_what_did_not_reach
     assert told == []
     host.alarms.report(AlarmKind("disk")("full"))
     await trio.sleep(3 * STATUS_S)
-    assert told == [status_line(host)]
+    assert told == [status_line(host, host.features.hosts.mtu_watch)]
 
 
 def test_a_narrow_path_is_told_of_once_and_once_more_when_it_is_mended():
@@ -72,10 +74,10 @@ async def test_both_ends_of_a_path_advise_the_mtu_of_its_narrower_direction(nurs
     world.nursery = nursery
     for host, other, mtu in ((one, two, 1400), (two, one, 1404)):
         host.node.paths[other.me] = Path(other.me, mtu, 1500)
-        host.part(MtuWatch).look(host)
+        host.features.hosts.mtu_watch.look(host)
     await trio.sleep(30)
     for host in world.hosts:
-        (line,) = host.part(MtuWatch).lines()
+        (line,) = host.features.hosts.mtu_watch.lines()
         assert line.endswith("--mtu 1350")
         assert [each["kind"] for each in host.events.kept() if "mtu" in each["kind"]] == ["mtu-mismatch"]
 
@@ -85,7 +87,7 @@ def test_a_send_error_says_where_to_look(member, advice):
     host, other = World(2).hosts
     host.gossip.trouble = lambda: "not sent"
     host.gossip.unsent_to = host.members[other.me].address if member else None
-    (line,) = health.health(host)
+    (line,) = health.health(host, host.features.hosts.mtu_watch)
     assert line.endswith(advice)
 
 
@@ -118,7 +120,7 @@ async def test_health_has_a_line_from_each_source():
     host.alarms.report(AlarmKind("disk")("the disk is full"))
     host.gossip.trouble = lambda: "nothing can be sent"
     host.node.paths[other.me], host.forwarding = Path(other.me, 1400, 1500), Forwarding(v4=False, v6=False)
-    host.part(MtuWatch).look(host)
+    host.features.hosts.mtu_watch.look(host)
     host.reconciler.tunnels.trouble = KernelError("no tunnel")
     host.members[other.me].unanswered_since, host.node.seen_at[other.me] = 1, bytes((203, 0, 113, 7))
     starts = [
@@ -130,9 +132,14 @@ async def test_health_has_a_line_from_each_source():
         "nothing can be sent",
         "NAT changes this host's address",
     ]
-    assert [line[: len(start)] for line, start in zip(health.health(host), starts, strict=True)] == starts
-    assert "; 3 endpoints here; kernel in sync; 7 needing attention" in status_line(host)
-    assert "; 0 endpoints here" in status_line(other)
+    assert [
+        line[: len(start)]
+        for line, start in zip(health.health(host, host.features.hosts.mtu_watch), starts, strict=True)
+    ] == starts
+    assert "; 3 endpoints here; kernel in sync; 7 needing attention" in status_line(
+        host, host.features.hosts.mtu_watch
+    )
+    assert "; 0 endpoints here" in status_line(other, other.features.hosts.mtu_watch)
 
 
 @pytest.mark.parametrize(("narrow", "more"), [(5, []), (6, ["the MTU of 1 more paths is also too small"])])
@@ -140,9 +147,9 @@ def test_five_narrow_paths_are_named_and_each_is_an_event_with_its_sizes(narrow,
     host, *others = World(narrow + 1).hosts
     host.networks[b"n" * 16] = Network("blue", "overlay", (Subnet("10.1.0.0/24", "10.1.0.1"),), mtu=1450)
     host.node.paths.update({other.me: Path(other.me, 1400, 1500) for other in others})
-    host.part(MtuWatch).look(host)
+    host.features.hosts.mtu_watch.look(host)
     events = host.events.kept()
-    assert host.part(MtuWatch).lines() == [event["text"] for event in events[:5]] + more
+    assert host.features.hosts.mtu_watch.lines() == [event["text"] for event in events[:5]] + more
     assert [events[0][key] for key in ("mismatch", "hosts", "carried", "needed")] == [
         "narrow",
         ["host1", "host2"],
@@ -150,7 +157,7 @@ def test_five_narrow_paths_are_named_and_each_is_an_event_with_its_sizes(narrow,
         1500,
     ]
     host.world.down |= {other.me for other in others}
-    host.part(MtuWatch).look(host)
+    host.features.hosts.mtu_watch.look(host)
     assert host.events.kept()[narrow:] == [event | {"kind": "mtu-mended"} for event in events]
 
 

@@ -94,14 +94,14 @@ async def test_no_host_is_answered_before_its_admission_is_on_disk(host):
 async def test_a_rotation_ends_all_tokens_also_for_the_hosts_that_they_admitted(host):
     tokens = [await invite(host, once=True), await invite(host, expires_s=60), host.node.ring.key]
     assert [await present(host, token) for token in tokens] == [JOINED] * 3
-    await ringkeys.change(host)
+    await ringkeys.change(host, host.features.hosts.ring_file)
     assert [await present(host, token) for token in tokens] == [Answer.OUTDATED] * 3
     assert await present(host, host.node.ring.key, B) is JOINED
 
 
 async def test_a_new_token_admits_a_new_identity_but_never_the_expelled_one(tmp_path):
     host, thief = keyed(tmp_path, 2)
-    await expel.expel(host, signed(expel.draft(host, "host2")))
+    await expel.expel(host, host.features.hosts.ring_file, signed(expel.draft(host, "host2")))
     token = await invite(host, expires_s=60)
     assert [await present(host, token, each) for each in (thief.me, A)] == [Answer.EXPELLED, JOINED]
     assert [host.node.authority.member(each) for each in (A, B)] == [True, False]
@@ -111,12 +111,12 @@ async def test_a_new_token_admits_a_new_identity_but_never_the_expelled_one(tmp_
 async def test_a_token_of_an_earlier_version_works_unless_it_is_older_than_the_ring_key(
     host, made_ms, answer
 ):
-    await ringkeys.change(host)
+    await ringkeys.change(host, host.features.hosts.ring_file)
     token, version = RingKey(7, b"i" * 32), Version(0, host.wall_ms() + made_ms, host.me)
     host.take(Item(Kind.INVITATION, token_key(token), version, Invitation(token.id, token.secret, True)))
     await invitations.bind_earlier(host)
     assert await present(host, token) is answer
-    await ringkeys.change(host)
+    await ringkeys.change(host, host.features.hosts.ring_file)
     assert await present(host, token) is Answer.OUTDATED
 
 

@@ -9,7 +9,6 @@ import trio
 
 from meshd.addresses.answers import answer_for
 from meshd.endpoints.request import AttachRequest
-from meshd.endpoints.voided import Voided
 from meshd.errors import BadRequest, Conflict, NotFound, Unavailable
 from meshd.hosts.leave import (
     Farewell,
@@ -69,13 +68,13 @@ async def test_all_that_a_leaving_host_owned_is_handed_on_and_confirmed():
     network = await blue(world)
     one, two, three = world.hosts
     before = free_at(two, network) + free_at(one, network)
-    said = await transfer(two)
+    said = await transfer(two, two.features.networks.grant_requests)
     assert [(each.network, each.to) for each in said.handed_on] == [("blue", "host1")]
     assert said.unconfirmed == []
     assert free_at(two, network) == 0
     assert free_at(one, network) == before
     assert one.grants.quarantined(network) == []
-    assert (await transfer(two)).handed_on == []
+    assert (await transfer(two, two.features.networks.grant_requests)).handed_on == []
     assert free_at(three, network) > 0
 
 
@@ -84,7 +83,7 @@ async def test_the_creator_leaves_to_a_successor_and_who_does_not_answer_is_name
     network = await blue(world)
     one, two, three = world.hosts
     world.gossip = False
-    said = await transfer(one)
+    said = await transfer(one, one.features.networks.grant_requests)
     assert {each.to for each in said.handed_on} <= {"host2", "host3"}
     assert said.unconfirmed, "nobody has heard of it"
     world.heal()
@@ -96,24 +95,28 @@ async def test_a_leave_that_was_cut_short_is_no_less_careful_the_second_time():
     network = await blue(world)
     one, two, _ = world.hosts
     before, world.gossip = free_at(one, network) + free_at(two, network), False
-    first = await transfer(two)  # is on its disk, and nobody has heard of it
+    first = await transfer(
+        two, two.features.networks.grant_requests
+    )  # is on its disk, and nobody has heard of it
     assert first.unconfirmed == ["host1", "host3"]
-    assert (await transfer(two)).unconfirmed == first.unconfirmed
+    assert (await transfer(two, two.features.networks.grant_requests)).unconfirmed == first.unconfirmed
     world.heal()
-    assert await transfer(two) == type(first)([], [])
+    assert await transfer(two, two.features.networks.grant_requests) == type(first)([], [])
     assert free_at(one, network) == before
 
 
 async def test_a_host_that_is_alone_or_whose_disk_is_full_keeps_what_it_has():
     alone = World(1)
     await blue(alone)
-    assert await transfer(alone.hosts[0]) == type(await transfer(alone.hosts[0]))([], [])
+    assert await transfer(alone.hosts[0], alone.hosts[0].features.networks.grant_requests) == type(
+        await transfer(alone.hosts[0], alone.hosts[0].features.networks.grant_requests)
+    )([], [])
     world = World(2)
     network = await blue(world)
     world.hosts[1].disk.full = True
     owned = free_at(world.hosts[1], network)
     with pytest.raises(Unavailable):
-        await transfer(world.hosts[1])
+        await transfer(world.hosts[1], world.hosts[1].features.networks.grant_requests)
     assert free_at(world.hosts[1], network) == owned > 0
 
 
@@ -181,7 +184,9 @@ async def test_a_successor_that_is_not_there_is_said_so_and_once_forgotten_too_t
     world = World(3)
     network = await blue(world)
     _, two, three = world.hosts
-    await transfer(two)  # to host1, which gave it: so host2 is the next in line for that part
+    await transfer(
+        two, two.features.networks.grant_requests
+    )  # to host1, which gave it: so host2 is the next in line for that part
     fail(world, 1, Rank.LEFT)
     fail(world, 0)
     _, blocks = await forget(three, ForgetRequest("host1", fenced=True))
@@ -272,7 +277,9 @@ async def test_a_successor_that_was_cut_off_takes_over_once_it_has_heard_what_wa
     successor = world.named(successors[0])
     taker = next(host for host in world.hosts[1:] if host.me not in successors)
     world.cut_off.add(successor.me)
-    (given,) = (await answer_for(one, taker.me, BlockAsk(1, network, 4, exact=True, start=4))).grants
+    (given,) = (
+        await answer_for(one.features.addresses.ctx, taker.me, BlockAsk(1, network, 4, exact=True, start=4))
+    ).grants
     fail(world, 0)
     record = Item(Kind.FORGOTTEN, one.me, Version(0, 1, taker.me), Forgotten("host1", "host3"))
     successor.take(record)
@@ -315,13 +322,17 @@ async def test_a_network_that_was_made_by_a_lone_host_gets_its_successors_when_o
     world, network = await made_alone(3)
     one, two, three = world.hosts
     assert one.grants.successors(network) == ()
-    await answer_for(one, two.me, BlockAsk(1, network, 16, exact=False, start=0))
-    await name_successors(two)  # which does not own the network's first address
+    await answer_for(one.features.addresses.ctx, two.me, BlockAsk(1, network, 16, exact=False, start=0))
+    await name_successors(
+        two, two.features.networks.grant_requests
+    )  # which does not own the network's first address
     assert one.grants.successors(network) == ()
-    await name_successors(one)
-    await name_successors(one)
+    await name_successors(one, one.features.networks.grant_requests)
+    await name_successors(one, one.features.networks.grant_requests)
     assert {*one.grants.successors(network)} == {two.me, three.me}
-    (grant,) = (await answer_for(one, two.me, BlockAsk(1, network, 32, exact=False, start=0))).grants
+    (grant,) = (
+        await answer_for(one.features.addresses.ctx, two.me, BlockAsk(1, network, 32, exact=False, start=0))
+    ).grants
     assert two.grants.confirmers(grant.id) == {three.me}
     left = free_at(one, network)
     fail(world, 0)
@@ -342,12 +353,14 @@ async def test_a_network_that_was_made_by_a_lone_host_gets_its_successors_when_o
 async def test_who_does_not_say_that_it_knows_what_was_given_is_no_successor():
     world, network = await made_alone(4)
     one = world.hosts[0]
-    await answer_for(one, world.hosts[1].me, BlockAsk(1, network, 16, exact=False, start=0))
+    await answer_for(
+        one.features.addresses.ctx, world.hosts[1].me, BlockAsk(1, network, 16, exact=False, start=0)
+    )
     first = chosen(network, [host.me for host in world.hosts[1:]])
     deaf = world.named(first[0])
     world.cut_off.add(deaf.me)
     one.alive = lambda: sorted(host.me for host in world.hosts)  # it has not been noticed yet
-    await name_successors(one)
+    await name_successors(one, one.features.networks.grant_requests)
     assert deaf.me not in one.grants.successors(network)
     assert len(one.grants.successors(network)) == 2
 
@@ -358,14 +371,14 @@ async def test_nobody_is_named_while_space_is_given_away_that_the_successors_wer
     ask_successors = one.asks.held_by
 
     async def meanwhile(asked, within_s):
-        await answer_for(one, two.me, BlockAsk(1, network, 16, exact=False, start=0))
+        await answer_for(one.features.addresses.ctx, two.me, BlockAsk(1, network, 16, exact=False, start=0))
         return await ask_successors(asked, within_s)
 
     one.asks.held_by = meanwhile
-    await name_successors(one)
+    await name_successors(one, one.features.networks.grant_requests)
     assert one.grants.successors(network) == ()
     one.asks.held_by = ask_successors
-    await name_successors(one)
+    await name_successors(one, one.features.networks.grant_requests)
     assert len(one.grants.successors(network)) == 2
 
 
@@ -373,7 +386,7 @@ async def test_a_host_that_must_not_allocate_names_nobody():
     world, network = await made_alone(2)
     one = world.hosts[0]
     one.alarms.suspend_allocation("state lost")
-    await name_successors(one)
+    await name_successors(one, one.features.networks.grant_requests)
     assert one.grants.successors(network) == ()
 
 
@@ -388,7 +401,7 @@ async def test_a_host_that_was_forgotten_ends_once_it_has_learnt_all_and_taken_d
     monkeypatch.setattr(cluster.node, "in_sync", lambda now: now >= synced)
     monkeypatch.setattr(cluster.node, "leave", lambda now: steps.append(("left", True)))
     cluster.reconciler.settled = settled
-    await end_forgotten(cluster, Forgotten("h", "p", 0))
+    await end_forgotten(cluster, cluster.features.endpoints.adoption, Forgotten("h", "p", 0))
     assert steps == [("taken down", True), ("left", True)]
     assert cluster.left.is_set()
     assert "its addresses now belong to other hosts" in cluster.allocation_stopped
@@ -404,7 +417,7 @@ async def test_a_host_that_hears_that_it_was_forgotten_does_not_write_its_endpoi
     for later in (0, 1):
         cluster.node.tick(cluster.now() + later)
     cluster.gossip.pump()
-    assert (dict(cluster.endpoints), cluster.part(Voided).records) == ({}, {})
+    assert (dict(cluster.endpoints), cluster.features.endpoints.voided.records) == ({}, {})
 
 
 async def leaving():
@@ -429,7 +442,9 @@ async def test_a_leaving_host_stops_allocating_releases_hands_on_says_good_bye_a
         "held_by",
         lambda: steps.append(("confirm", len(host.endpoints), host.locks.planning.locked())),
     )
-    assert await leave(host) == Farewell([Handed("blue", "10.1.0.128 to 10.1.0.255", "host1")], [])
+    assert await leave(host, host.features.endpoints.ctx) == Farewell(
+        [Handed("blue", "10.1.0.128 to 10.1.0.255", "host1")], []
+    )
     assert steps == [("stop", "leaving", 1), ("confirm", 0, True), "leave", "pump", "end"]
 
 
@@ -443,7 +458,7 @@ async def test_a_leave_that_is_held_up_for_half_a_minute_or_given_up_changes_not
         trio.move_on_after(patience_s),
         suppress(Unavailable),
     ):
-        await leave(host)
+        await leave(host, host.features.endpoints.ctx)
     assert (steps[1:], len(host.endpoints), trio.current_time()) == ([("resume", "leaving")], 1, ended_s)
 
 
@@ -453,7 +468,7 @@ async def test_a_forgotten_host_clears_its_kernel_only_in_sync_and_ends_either_w
 ):
     host, steps = await leaving()
     host.node.in_sync, host.reconciler.told = lambda now: in_sync, []
-    await end_forgotten(host, Forgotten("host2", "host1"))
+    await end_forgotten(host, host.features.endpoints.adoption, Forgotten("host2", "host1"))
     assert (trio.current_time(), host.reconciler.told, steps) == (ended_s, compared, ["leave", "pump", "end"])
 
 
@@ -469,7 +484,7 @@ async def test_a_creators_single_addresses_go_to_its_successor_too_and_are_not_l
     network = (await create_network(one, NetworkRequest("blue", subnets=["10.1.0.0/24", "fd00:1::/64"]))).id
     own = (await create_network(two, NetworkRequest("red", subnets=["10.2.0.0/24", "fd00:2::/64"]))).id
     if how == "leaves":
-        handed = (await transfer(one)).handed_on
+        handed = (await transfer(one, one.features.networks.grant_requests)).handed_on
     else:
         fail(world, 0)
         await forget(two, ForgetRequest("host1", fenced=True))
@@ -483,8 +498,13 @@ async def test_neighbouring_blocks_are_one_line_and_one_address_is_no_range():
     world, network = await made_alone(2)
     one, two = world.hosts
     for start, size in ((8, 4), (12, 2), (20, 1)):
-        await answer_for(one, two.me, BlockAsk(1, network, size, exact=True, start=start))
-    assert [each.block for each in (await transfer(two)).handed_on] == ["10.1.0.8 to 10.1.0.13", "10.1.0.20"]
+        await answer_for(
+            one.features.addresses.ctx, two.me, BlockAsk(1, network, size, exact=True, start=start)
+        )
+    assert [each.block for each in (await transfer(two, two.features.networks.grant_requests)).handed_on] == [
+        "10.1.0.8 to 10.1.0.13",
+        "10.1.0.20",
+    ]
 
 
 async def test_blocks_of_a_network_that_is_not_understood_here_are_shown_by_id_and_size():
@@ -492,7 +512,9 @@ async def test_blocks_of_a_network_that_is_not_understood_here_are_shown_by_id_a
     network, two = await blue(world), world.hosts[1]
     size = free_at(two, network)
     after(two, "commit", lambda: two.networks.pop(network))
-    assert (await transfer(two)).handed_on == [Handed(network.hex(), f"{size} addresses", "host1")]
+    assert (await transfer(two, two.features.networks.grant_requests)).handed_on == [
+        Handed(network.hex(), f"{size} addresses", "host1")
+    ]
 
 
 async def test_blocks_wait_for_their_successor_which_takes_them_in_one_write():
@@ -529,7 +551,7 @@ async def test_successors_confirm_all_grants_bit_by_bit_and_count_before_the_rec
     world, network = await made_alone(2)
     (one, two), steps = world.hosts, []
     for start in (8, 16):
-        await answer_for(one, two.me, BlockAsk(1, network, 4, exact=True, start=start))
+        await answer_for(one.features.addresses.ctx, two.me, BlockAsk(1, network, 4, exact=True, start=start))
     known = [*one.grants.sound_ones(network)]
 
     async def held_by(asked, within_s):
@@ -538,7 +560,7 @@ async def test_successors_confirm_all_grants_bit_by_bit_and_count_before_the_rec
 
     one.asks.held_by = held_by
     before(one, "commit", lambda: steps.append(one.grants.successors(network)))
-    await name_successors(one)
+    await name_successors(one, one.features.networks.grant_requests)
     assert steps == [known[:2], known[2:], (two.me,)]
     assert two.grants.successors(network) == (two.me,)
 
@@ -547,14 +569,14 @@ async def test_a_host_that_must_stop_allocating_while_it_asks_names_nobody():
     world, network = await made_alone(2)
     one = world.hosts[0]
     before(one.asks, "held_by", lambda: one.alarms.suspend_allocation("state lost"))
-    await name_successors(one)
+    await name_successors(one, one.features.networks.grant_requests)
     assert one.grants.successors(network) == ()
 
 
 async def test_a_leaving_host_asks_only_others_and_only_about_what_it_hands_on():
     world, network = await made_alone(3)
     (one, two, three), asked = world.hosts, []
-    await answer_for(one, two.me, BlockAsk(1, network, 4, exact=True, start=8))
+    await answer_for(one.features.addresses.ctx, two.me, BlockAsk(1, network, 4, exact=True, start=8))
 
     async def held_by(grants, within_s):
         asked.append(({*grants}, {item.id for items in grants.values() for item in items}, within_s))
@@ -563,7 +585,7 @@ async def test_a_leaving_host_asks_only_others_and_only_about_what_it_hands_on()
     one.asks.held_by = three.asks.held_by = held_by
     three.disk.full = True  # it owns nothing, so it has nothing to write
     for host in (three, one):
-        await transfer(host)
+        await transfer(host, host.features.networks.grant_requests)
     nothing, (hosts, grants, _) = asked
     assert nothing == (set(), set(), 5)
     assert (one.me in hosts, grants) == (False, {item.id for item in one.disk.batches[-1]})
@@ -581,8 +603,8 @@ async def test_a_successor_that_is_not_known_here_yet_is_shown_by_its_id():
 async def test_single_addresses_of_each_network_and_added_subnets_are_handed_on():
     one, two = (world := World(2)).hosts
     made = [await blue(world), (await create_network(one, NetworkRequest("red", subnets=["10.2.0.0/24"]))).id]
-    await update_network(one, "red", NetworkUpdate(("10.3.0.0/24",)))
-    handed = (await transfer(one)).handed_on
+    await update_network(one, one.features.networks.grant_requests, "red", NetworkUpdate(("10.3.0.0/24",)))
+    handed = (await transfer(one, one.features.networks.grant_requests)).handed_on
     assert sorted(each.block for each in handed) == [f"10.{n}.0.0 to 10.{n}.0.127" for n in (1, 2, 3)]
     assert all(free_at(two, singles_of(network)) for network in made)
 
@@ -599,7 +621,9 @@ async def test_only_those_in_line_are_asked_and_a_second_leave_asks_the_same_of_
 
     leaver.asks.held_by = held_by
     for _ in range(2):
-        assert (await transfer(leaver)).unconfirmed == sorted(map(one.host_name, in_line))
+        assert (await transfer(leaver, leaver.features.networks.grant_requests)).unconfirmed == sorted(
+            map(one.host_name, in_line)
+        )
     assert asked[0] == asked[1]
 
 
@@ -619,7 +643,7 @@ async def test_successors_are_named_for_each_network():
     world.cut_off.add(two.me)
     made = [(await create_network(one, NetworkRequest(name))).id for name in ("blue", "red")]
     world.heal()
-    await name_successors(one)
+    await name_successors(one, one.features.networks.grant_requests)
     assert [*map(one.grants.successors, made)] == [(two.me,)] * 2
 
 
@@ -635,10 +659,12 @@ async def test_a_suspect_host_is_neither_named_a_successor_nor_handed_anything()
     world, network = await made_alone(3)
     one, two, three = world.hosts
     one.members[two.me].suspicion = Suspicion(1, 0.0, 1)
-    await name_successors(one)
+    await name_successors(one, one.features.networks.grant_requests)
     assert one.grants.successors(network) == (three.me,)
     one.members[two.me].suspicion, one.members[three.me].suspicion = None, Suspicion(1, 0.0, 1)
-    assert {each.to for each in (await transfer(one)).handed_on} == {"host2"}
+    assert {each.to for each in (await transfer(one, one.features.networks.grant_requests)).handed_on} == {
+        "host2"
+    }
 
 
 async def test_a_leaving_host_releases_all_its_endpoints_its_own_too():
@@ -647,7 +673,7 @@ async def test_a_leaving_host_releases_all_its_endpoints_its_own_too():
     await create_network(host, NetworkRequest("own", "bridge"))
     for name in ("red", "own"):
         await attach(host, ask(network=name, ifname=name))
-    await leave(host)
+    await leave(host, host.features.endpoints.ctx)
     assert host.endpoints == host.kernel.links == {}
 
 

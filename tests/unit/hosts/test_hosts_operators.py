@@ -7,7 +7,6 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from meshd.errors import BadRequest, Conflict
 from meshd.hosts import expel, operators, ringkeys
 from meshd.hosts.operators import OperatorRequest
-from meshd.hosts.own_record import OwnRecord
 from tests.sim.world import OPERATORS_KEY
 from tests.unit.hosts.keyed import keyed, signed
 
@@ -29,37 +28,41 @@ def signatures(host):
 async def alone(tmp_path):
     """A host that has expelled the only other one."""
     host, _ = keyed(tmp_path, 2)
-    await expel.expel(host, signed(expel.draft(host, "host2")))
-    host.part(OwnRecord).operator_since = host.now()
+    await expel.expel(host, host.features.hosts.ring_file, signed(expel.draft(host, "host2")))
+    host.features.hosts.own_record.operator_since = host.now()
     return host
 
 
 async def test_a_former_key_is_dropped_once_the_new_one_has_signed_all_that_it_had(alone):
     request = OperatorRequest(NEW_KEY.hex(), signatures(alone))
     with pytest.raises(Conflict, match="already trusts another operator key"):
-        await operators.obey(alone, request)
-    shown = await operators.obey(alone, msgspec.structs.replace(request, replace=True))
+        await operators.obey(alone, alone.features.hosts.own_record, request)
+    shown = await operators.obey(
+        alone, alone.features.hosts.own_record, msgspec.structs.replace(request, replace=True)
+    )
     assert (shown.key, shown.former) == (NEW_KEY.hex(), [OPERATORS_KEY.hex()])
-    await operators.drop_former(alone)
+    await operators.drop_former(alone, alone.features.hosts.own_record)
     assert alone.former_operators == (OPERATORS_KEY,), "it still proves the ring key"
-    await ringkeys.change(alone)
-    await operators.drop_former(alone)
+    await ringkeys.change(alone, alone.features.hosts.ring_file)
+    await operators.drop_former(alone, alone.features.hosts.own_record)
     assert alone.former_operators == ()
 
 
 async def test_a_key_that_has_signed_an_expulsion_outlasts_any_number_of_others(alone):
     for number in range(40):
-        await operators.obey(alone, OperatorRequest(f"{number + 1:064x}", replace=True))
-    await ringkeys.change(alone)
-    await operators.drop_former(alone)
+        await operators.obey(
+            alone, alone.features.hosts.own_record, OperatorRequest(f"{number + 1:064x}", replace=True)
+        )
+    await ringkeys.change(alone, alone.features.hosts.ring_file)
+    await operators.drop_former(alone, alone.features.hosts.own_record)
     assert alone.former_operators == (OPERATORS_KEY,)
 
 
 async def test_former_keys_are_kept_while_a_member_has_not_been_heard_with_the_new_one(tmp_path):
     host, *_ = keyed(tmp_path)
-    host.part(OwnRecord).operator_since = host.now()
-    await operators.obey(host, OperatorRequest(NEW_KEY.hex(), replace=True))
-    await operators.drop_former(host)
+    host.features.hosts.own_record.operator_since = host.now()
+    await operators.obey(host, host.features.hosts.own_record, OperatorRequest(NEW_KEY.hex(), replace=True))
+    await operators.drop_former(host, host.features.hosts.own_record)
     assert host.former_operators == (OPERATORS_KEY,)
 
 
@@ -67,7 +70,9 @@ async def test_a_key_with_a_wrong_signature_is_not_trusted(alone):
     (id_, _), (_, other) = signatures(alone).items()
     for wrong, words in (({"00" * 16: other}, "was not expelled"), ({id_: other}, "is not valid")):
         with pytest.raises(BadRequest, match=words):
-            await operators.obey(alone, OperatorRequest(NEW_KEY.hex(), wrong, replace=True))
+            await operators.obey(
+                alone, alone.features.hosts.own_record, OperatorRequest(NEW_KEY.hex(), wrong, replace=True)
+            )
     assert alone.operator == OPERATORS_KEY
 
 
@@ -87,7 +92,7 @@ async def test_a_host_without_a_key_takes_the_only_one_and_differences_raise_an_
     host, *_ = keyed(tmp_path)
     host.operator = mine
     hears(host, [mine, *theirs])
-    await operators.learn_operator(host)
+    await operators.learn_operator(host, host.features.hosts.own_record)
     assert (host.operator, bool(host.alarms)) == (trusted, alarm)
 
 
@@ -97,7 +102,7 @@ async def test_the_alarm_names_keys_hosts_and_the_command_and_ends_with_the_diff
     operators.look(host)
     assert f"{NEW_KEY.hex()} on host2, host3" in host.alarms["operators"]
     assert host.alarms["operators"].endswith("meshctl key trust KEY")
-    await operators.obey(host, OperatorRequest(NEW_KEY.hex(), replace=True))
+    await operators.obey(host, host.features.hosts.own_record, OperatorRequest(NEW_KEY.hex(), replace=True))
     assert host.alarms == {}
 
 

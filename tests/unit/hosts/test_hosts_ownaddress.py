@@ -11,8 +11,6 @@ from msgspec.structs import replace
 from meshd.config import parse
 from meshd.errors import ConfigError, KernelError, Unavailable
 from meshd.hosts import ownaddress
-from meshd.hosts.checksums import Offload
-from meshd.hosts.own_record import OwnRecord
 from meshd.hosts.ownaddress import CARD_WAIT_S, OwnAddress, at_start, own_facts, wanted
 from meshd.kernel.host.underlay import Underlay
 from meshd.model import Address, HostFacts, Item, Kind, MemberFacts, Rank, Version, text_ip
@@ -22,9 +20,15 @@ from meshd.swim.members import Member
 from tests.support.world import World
 
 
+def own_address(host, bound):
+    return OwnAddress(
+        host, host.features.hosts.seeds, host.features.hosts.offload, host.features.hosts.own_record, bound
+    )
+
+
 async def test_a_look_that_takes_long_is_not_taken_for_each_of_many_events(autojump_clock, monkeypatch):
     """With 10,000 routes it takes the kernel's thread 0.2 s, for which every attach waits."""
-    own = OwnAddress(World().hosts[0], Address("192.0.2.1", 7947))
+    own = own_address(World().hosts[0], Address("192.0.2.1", 7947))
     looks = []
 
     async def look():
@@ -43,7 +47,7 @@ async def test_a_look_that_takes_long_is_not_taken_for_each_of_many_events(autoj
 
 async def test_without_an_address_the_host_looks_every_second_and_else_seldom(autojump_clock, monkeypatch):
     (host,) = World().hosts
-    own, looks = OwnAddress(host, Address("192.0.2.1", 7947)), []
+    own, looks = own_address(host, Address("192.0.2.1", 7947)), []
 
     async def look():
         looks.append(trio.current_time())
@@ -78,8 +82,7 @@ async def test_a_card_that_loses_its_address_again_is_waited_for_again(monkeypat
 
     monkeypatch.setattr(host.kernel, "underlay", underlay, raising=False)
     monkeypatch.setattr(ownaddress, "host_facts", refuse)
-    host.named_seeds = SimpleNamespace(addresses=[])
-    own = OwnAddress(host, Address("192.0.2.1", 7947))
+    own = own_address(host, Address("192.0.2.1", 7947))
     async with trio.open_nursery() as nursery:
         nursery.start_soon(own.run)
         for _ in range(2):
@@ -166,16 +169,16 @@ def follower(monkeypatch):
     host.gossip = SimpleNamespace(
         node=node, now=host.gossip.now, underlay=does("mtu"), pump=does("pump"), rebind=does("udp")
     )
-    host.streams, host.own_vtep, host.part(OwnRecord).publish = (
+    host.streams, host.own_vtep, host.features.hosts.own_record.publish = (
         SimpleNamespace(rebind=does("tcp")),
         does("vtep"),
         publish,
     )
-    host.named_seeds, host.offload = SimpleNamespace(addresses=[]), SimpleNamespace()
+    host.features.hosts.seeds = SimpleNamespace(addresses=[])
     host.kernel.offload, host.kernel.forwarding = lambda cards: list(cards), lambda: "on"
     host.kernel.underlay = lambda want, mark: host.there
     host.there, host.did = Underlay("127.0.0.1", "eth0", 1500, ()), did
-    host.own = OwnAddress(host, Address("127.0.0.1", 0))
+    host.own = own_address(host, Address("127.0.0.1", 0))
     return host
 
 
@@ -190,7 +193,7 @@ async def test_a_host_that_moves_takes_its_sockets_along_before_it_tells_its_pee
     assert [name for name, *_ in follower.did] == ["udp", "tcp", "vtep", "move", "pump", "publish", "mtu"]
     assert follower.did[3][1] == Address("127.0.0.2", 0)
     assert follower.did[2] == ("vtep", bytes((127, 0, 0, 2)))
-    assert (follower.part(Offload).devices, follower.forwarding) == (["eth0"], "on")
+    assert (follower.features.hosts.offload.devices, follower.forwarding) == (["eth0"], "on")
     assert udp.getsockopt(socket.SOL_SOCKET, SO_GET_FILTER, 1024), "the new socket keeps junk out too"
     assert follower.events.kept() == [
         {"time": 1234.5, "kind": "address-changed", "before": "127.0.0.1", "address": "127.0.0.2"}
@@ -205,7 +208,7 @@ async def test_a_host_that_moves_takes_its_sockets_along_before_it_tells_its_pee
 async def test_a_host_whose_new_address_is_taken_stays_where_it_is(follower):
     follower.there = Underlay("127.0.0.2", "eth0", 1500, ())
     with socket.create_server(("127.0.0.2", 0)) as other:
-        follower.own = OwnAddress(follower, Address("127.0.0.1", other.getsockname()[1]))
+        follower.own = own_address(follower, Address("127.0.0.1", other.getsockname()[1]))
         await follower.own._look()
     assert follower.did == []
     assert follower.alarms["underlay"].startswith("peers cannot reach this host: gossip.port: TCP")
@@ -232,7 +235,7 @@ async def test_a_peer_in_the_network_of_another_card_is_told_of_unless_the_opera
     other = World(2).hosts[1]
     follower.members[other.me], follower.hosts[other.me] = (
         other.members[other.me],
-        other.part(OwnRecord).facts,
+        other.features.hosts.own_record.facts,
     )
     near = Held(bytes((192, 0, 2, 9)), 24, "eth1")
     follower.there = msgspec.structs.replace(follower.there, held=(near,))
@@ -302,8 +305,8 @@ async def test_only_a_minute_without_an_address_ends_the_wait_for_the_card(
 async def test_a_running_host_keeps_its_family_and_once_known_its_address(
     follower, autojump_clock, bound, family, seeds
 ):
-    follower.me, follower.store, follower.named_seeds.addresses = ME, store(), seeds
-    follower.settings, follower.own = parse('[gossip]\nbind = "eth2"', "f"), OwnAddress(follower, bound)
+    follower.me, follower.store, follower.features.hosts.seeds.addresses = ME, store(), seeds
+    follower.settings, follower.own = parse('[gossip]\nbind = "eth2"', "f"), own_address(follower, bound)
     asked = failing(follower, ConfigError("no address"))
     await run_for(follower, 0.5)
     assert [(want.bind, want.family, want.before) for want in asked] == [
@@ -320,7 +323,7 @@ async def test_a_slow_look_is_followed_by_a_long_rest_which_a_change_ends_once_i
         looks.append(trio.current_time())
         await trio.sleep(0.5)
 
-    follower.part(OwnRecord).publish = publish
+    follower.features.hosts.own_record.publish = publish
     await trio.sleep(10)
     nursery.start_soon(follower.own.run)
     await trio.sleep_until(600)

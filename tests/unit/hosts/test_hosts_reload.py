@@ -15,8 +15,7 @@ from meshd.config import LogSettings, Settings, parse
 from meshd.errors import ConfigError
 from meshd.hosts import effective_config
 from meshd.hosts import reload as reloading
-from meshd.hosts.reload import LIVE, RESTART, Changed, _read_keyring, differences, reload, using
-from meshd.hosts.seeds import Seeds
+from meshd.hosts.reload import LIVE, RESTART, Changed, _read_keyring, differences, using
 from meshd.model import Address
 from meshd.wire.keys import Keyring, RingKey, format_keyring
 from tests.support.cluster import RING
@@ -102,8 +101,11 @@ async def test_a_reload_uses_what_it_can_and_says_what_waits_until_there_is_noth
         return lambda *said: did.append(name)
 
     host.node.use_seeds, host.node.measure_paths = does("seeds"), does("paths")
-    host.named_seeds, host.gossip.pump = SimpleNamespace(use=does("names"), addresses=[]), does("pump")
-    host.own_address = SimpleNamespace(changed=does("address"))
+    host.features.hosts.seeds, host.gossip.pump = (
+        SimpleNamespace(use=does("names"), addresses=[]),
+        does("pump"),
+    )
+    host.features.hosts.own_address = SimpleNamespace(changed=does("address"))
     host.use = lambda settings: setattr(host, "settings", settings)
     host.source = tmp_path / "meshd.toml"
     monkeypatch.setattr(logging, "configure", lambda _: None)
@@ -111,7 +113,7 @@ async def test_a_reload_uses_what_it_can_and_says_what_waits_until_there_is_noth
 
     async def reloaded(text):
         host.source.write_text(f"[gossip]\n{text}")
-        found = await reload(host)
+        found = await host.features.hosts.reload()
         return [each.key for each in found.changed], [each.key for each in found.restart]
 
     both = 'port = 7000\nseeds = ["192.0.2.2"]'
@@ -132,9 +134,12 @@ def host(tmp_path, monkeypatch):
     (host,) = World().hosts
     host.source, host.used = tmp_path / "meshd.toml", []
     host.source.write_text(f'[gossip]\nkeyring = "{tmp_path}/keyring"\n')
-    host.settings, host.named_seeds = parse(host.source.read_text(), "f"), Seeds([])
+    host.settings = parse(host.source.read_text(), "f")
     host.node.use_seeds, host.node.measure_paths = host.used.append, lambda now: None
-    host.own_address, host.use = SimpleNamespace(changed=lambda: None), partial(setattr, host, "settings")
+    host.features.hosts.own_address, host.use = (
+        SimpleNamespace(changed=lambda: None),
+        partial(setattr, host, "settings"),
+    )
     monkeypatch.setattr(logging, "configure", host.used.append)
     return host
 
@@ -144,10 +149,10 @@ async def test_log_and_core_get_the_new_settings_but_nothing_where_the_keyring_i
     host.source.write_text(host.source.read_text() + more)
     (tmp_path / "keyring").write_text("rubbish")
     with pytest.raises(ConfigError):
-        await reload(host)
+        await host.features.hosts.reload()
     assert (host.used, host.settings.gossip.seeds, host.alarms) == ([], (), {})
     (tmp_path / "keyring").unlink()
-    assert (await reload(host)).notes == []
+    assert (await host.features.hosts.reload()).notes == []
     assert host.used == [LogSettings(level="debug"), [Address("192.0.2.2", 7947)]]
     assert host.alarms["restart-needed"].endswith(
         ': host.name (the default now, "a" after the restart), vxlan.port (4789 now, 8472 after the restart); run: systemctl restart meshd'
@@ -157,7 +162,7 @@ async def test_log_and_core_get_the_new_settings_but_nothing_where_the_keyring_i
     ]
 
 
-@pytest.mark.parametrize("ask", [reload, effective_config.settings])
+@pytest.mark.parametrize("ask", [lambda host: host.features.hosts.reload(), effective_config.settings])
 async def test_the_loop_goes_on_while_the_file_is_parsed(host, monkeypatch, ask):
     def parse_while_the_loop_turns(text, source):
         trio.from_thread.run_sync(host.used.append, "a turn")  # raises on the loop's own thread
@@ -183,6 +188,6 @@ SECOND = RingKey(7, b"s" * 32)
 async def test_a_keyring_file_that_differs_from_the_live_ring_is_noted(host, tmp_path, keys, notes):
     host.node.sealer.keyring = Keyring((RING.primary, SECOND))
     (tmp_path / "keyring").write_text(format_keyring(Keyring(keys)))
-    assert [note.partition(": ")[0] for note in (await reload(host)).notes] == [
+    assert [note.partition(": ")[0] for note in (await host.features.hosts.reload()).notes] == [
         f"{tmp_path}/keyring {note}" for note in notes
     ]

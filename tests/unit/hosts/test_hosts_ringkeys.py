@@ -60,7 +60,7 @@ def rotating(folder, hosts=3):
         host.node.sealer.keyring = Keyring((RING.primary, host.node.ring.key))
         return record
 
-    host.node.rotate, host.ring_file = rotate, RingFile(str(folder), RING)
+    host.node.rotate, host.features.hosts.ring_file = rotate, RingFile(str(folder), RING)
     host.node.sealer.ring_key_of = lambda _: RING.primary.id
     host.gossip.pump = lambda: host.disk.batches.append("pump")
     return host, *others
@@ -73,7 +73,7 @@ def kept(folder):
 async def test_a_new_key_is_on_disk_before_anybody_is_told_of_it(tmp_path):
     host, *_ = rotating(tmp_path)
     before(host, "commit", lambda: host.disk.batches.append(kept(tmp_path)))
-    listed = await ringkeys.rotate(host, RotateRequest())
+    listed = await ringkeys.rotate(host, host.features.hosts.ring_file, RotateRequest())
     (record,) = host.store.live(Kind.RING_KEY)
     assert host.disk.batches[:3] == ["pump", host.node.sealer.keyring, [record]]
     assert record.version.counter == host.wall_ms()
@@ -84,16 +84,16 @@ async def test_a_host_is_left_out_only_where_the_operator_says_so(tmp_path):
     host, old, _ = rotating(tmp_path)
     with_key(host, old, b"")
     with pytest.raises(Conflict):
-        await ringkeys.rotate(host, RotateRequest())
+        await ringkeys.rotate(host, host.features.hosts.ring_file, RotateRequest())
     assert host.disk.batches == []
-    assert len(await ringkeys.rotate(host, RotateRequest(leave_out=True))) == 2
+    assert len(await ringkeys.rotate(host, host.features.hosts.ring_file, RotateRequest(leave_out=True))) == 2
 
 
 @pytest.mark.parametrize("due", [False, True])
 async def test_a_host_makes_a_key_by_itself_only_when_one_is_due(tmp_path, due):
     host, *_ = rotating(tmp_path)
     host.node.ring_key_due = lambda now: due
-    await ringkeys.change_if_due(host)
+    await ringkeys.change_if_due(host, host.features.hosts.ring_file)
     assert len([*host.store.live(Kind.RING_KEY)]) == due
 
 
@@ -101,22 +101,22 @@ async def test_a_ring_that_could_not_be_kept_is_not_announced_and_is_written_lat
     host, *_ = rotating(tmp_path)
     (tmp_path / "keyring").mkdir()
     with pytest.raises(Unavailable, match="the ring key cannot be saved: ") as caught:
-        await ringkeys.change(host)
+        await ringkeys.change(host, host.features.hosts.ring_file)
     assert "nothing was started" not in caught.value.what
     assert host.disk.batches == ["pump"]
     (tmp_path / "keyring").rmdir()
-    await host.part(RingFile).keep(host)
+    await host.features.hosts.ring_file.keep(host)
     assert kept(tmp_path) == host.node.sealer.keyring
 
 
 async def test_a_ring_is_written_once_however_many_keep_it(tmp_path, monkeypatch):
     (host,), written = rotating(tmp_path, 1), []
     monkeypatch.setattr(files, "write", lambda path, text: written.append(path))
-    await host.part(RingFile).keep(host)
+    await host.features.hosts.ring_file.keep(host)
     host.node.sealer.keyring = Keyring((NEW,))
     async with trio.open_nursery() as nursery:
         for _ in range(3):
-            nursery.start_soon(host.part(RingFile).keep, host)
+            nursery.start_soon(host.features.hosts.ring_file.keep, host)
     assert [path.parent.name for path in written] == [host.me.hex(), tmp_path.name], "the copy, then the disk"
 
 

@@ -5,7 +5,6 @@ from types import SimpleNamespace
 import pytest
 
 from meshd.endpoints import hostaccess
-from meshd.endpoints.adoption import Adoption
 from meshd.endpoints.detach import detach
 from meshd.endpoints.request import AttachRequest, Netns
 from meshd.errors import BadRequest, InUse
@@ -22,7 +21,7 @@ POD = AttachRequest("pods", Netns(1, BOOT))
 
 async def housekeeping(*hosts):
     for host in hosts:
-        await hostaccess.keep_all(host)
+        await hostaccess.keep_all(host.features.endpoints.ctx)
         await finish_removals(host)
 
 
@@ -60,7 +59,7 @@ async def test_every_host_has_an_endpoint_before_its_first_pod_and_after_its_las
     assert endpoint_names(one) == ["host1", "host2"]
     pod = await attach(two, POD)
     assert [hostaccess.left_to_drain(host) for host in (one, two)] == [0, 1]
-    await detach(two, pod.id)
+    await detach(two.features.endpoints.ctx, pod.id)
     await housekeeping(one, two)
     assert one.endpoints == before
 
@@ -70,7 +69,7 @@ async def test_only_pods_keep_the_network_from_being_removed():
     pod = await attach(two, POD)
     with pytest.raises(InUse, match=r"has 1 endpoint, on host2 \(1\)"):
         await remove_network(one, "pods")
-    await detach(two, pod.id)
+    await detach(two.features.endpoints.ctx, pod.id)
     network = await remove_network(one, "pods")
     assert not await keep_if_in_use(two, network)
     await housekeeping(one, two)
@@ -83,11 +82,11 @@ async def test_a_pod_that_the_remover_missed_keeps_the_network_until_it_ends():
     pod = await attach(two, POD)
     await remove_network(one, "pods")
     one.world.heal()
-    await hostaccess.follow(two, network.id)
+    await hostaccess.follow(two.features.endpoints.ctx, network.id)
     assert await keep_if_in_use(two, network)
     await housekeeping(one, two)
     assert endpoint_names(one) == [pod.endpoint.name, "host2"]
-    await detach(two, pod.id)
+    await detach(two.features.endpoints.ctx, pod.id)
     await housekeeping(one, two)
     assert (one.endpoints, one.networks) == ({}, {})
 
@@ -100,11 +99,11 @@ async def test_a_host_takes_no_second_address_while_its_first_may_be_adopted():
     assert list(host.endpoints) == [own]
 
     host.attachments[own] = attachment
-    await detach(host, own, force=True)
-    host.part(Adoption).waiting[attachment.host_if] = SimpleNamespace(network=network.id)
+    await detach(host.features.endpoints.ctx, own, force=True)
+    host.features.endpoints.adoption.waiting[attachment.host_if] = SimpleNamespace(network=network.id)
     await housekeeping(host)
     assert not host.endpoints
 
-    host.part(Adoption).waiting.clear()
+    host.features.endpoints.adoption.waiting.clear()
     await housekeeping(host)
     assert endpoint_names(host) == ["host1"]

@@ -149,7 +149,7 @@ async def test_a_network_in_use_is_not_removed_and_the_error_counts_by_host():
     found = await attach(two, ask(cookie=3))
     with pytest.raises(Conflict, match=r"network blue has 3 endpoints, on host1 \(2\), host2 \(1\)"):
         await remove_network(one, "blue")
-    await detach(two, found.id)
+    await detach(two.features.endpoints.ctx, found.id)
     with pytest.raises(Conflict, match=r"2 endpoints, on host1 \(2\)$"):
         await remove_network(two, "blue")
 
@@ -192,7 +192,7 @@ async def test_a_live_endpoint_attached_at_the_moment_of_removal_wins_and_the_ne
         await attach(three, ask(cookie=8))
     again = await attach(two, ask())  # what is attached stays so
     assert again.id == found.id
-    await detach(two, found.id)
+    await detach(two.features.endpoints.ctx, found.id)
     await both_sides(world, item)
     for host in world.hosts:
         assert not host.networks
@@ -210,12 +210,12 @@ async def test_a_network_that_is_being_removed_stays_until_its_last_endpoint_goe
     world.heal()
     await both_sides(world, item)
     kept = one.store.get(Kind.NETWORK, item.id)
-    await detach(two, found[0].id)
+    await detach(two.features.endpoints.ctx, found[0].id)
     await both_sides(world, item)
     await finish_removals(one)
     assert [host.store.get(Kind.NETWORK, item.id) for host in world.hosts] == [kept] * 2
     assert not kept.dead
-    await detach(two, found[1].id)
+    await detach(two.features.endpoints.ctx, found[1].id)
     await both_sides(world, item)
     assert not one.networks
     assert not two.networks
@@ -258,7 +258,9 @@ async def test_a_removal_that_a_restart_interrupted_is_finished():
     await remove_network(one, "blue")
     world.heal()
     await both_sides(world, item)
-    await detach(two, found.id)  # no background task acts on it, as if the daemon was killed
+    await detach(
+        two.features.endpoints.ctx, found.id
+    )  # no background task acts on it, as if the daemon was killed
     assert two.networks
     await finish_removals(two)
     assert not two.networks

@@ -88,7 +88,7 @@ async def test_a_rebooted_owners_refusal_reaches_the_operator_and_its_remedy_wor
 async def test_a_rebooted_host_that_leaves_before_it_has_checked_its_state_keeps_its_blocks():
     world, network = await rebooted_among_strangers()
     owner = world.hosts[0]
-    assert (await leave.transfer(owner)).handed_on == []
+    assert (await leave.transfer(owner, owner.features.networks.grant_requests)).handed_on == []
     assert owner.grants.owned(network, owner.me)
 
 

@@ -73,9 +73,14 @@ async def test_only_a_host_with_an_endpoint_keeps_a_network_and_all_versions_fol
 async def test_a_kept_record_has_all_first_subnets_no_added_one_and_the_writer_that_this_host_knew():
     one, two = blue(2, V4, V6)
     for n in (2, 3):
-        before = await update_network(one, "blue", NetworkUpdate((f"10.{n}.0.0/24", f"fd00:{n}::/64")))
+        before = await update_network(
+            one,
+            one.features.networks.grant_requests,
+            "blue",
+            NetworkUpdate((f"10.{n}.0.0/24", f"fd00:{n}::/64")),
+        )
     put_endpoint(one, one)
-    await update_network(two, "blue", NetworkUpdate(labels={"a": "b"}))
+    await update_network(two, two.features.networks.grant_requests, "blue", NetworkUpdate(labels={"a": "b"}))
     await remove_network(two, "blue")
     await keep_if_in_use(one, before)
     kept = two.store.get(Kind.NETWORK, NET)

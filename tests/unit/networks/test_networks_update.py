@@ -48,7 +48,9 @@ async def test_any_host_adds_a_subnet_and_every_host_sees_it_with_its_blocks():
     world = World(3)
     one, two, three = world.hosts
     network = await made(world, "10.1.0.0/24", "fd00:1::/64")
-    item = await update_network(two, "blue", more("10.2.0.0/24", gateways=("10.2.0.9",)))
+    item = await update_network(
+        two, two.features.networks.grant_requests, "blue", more("10.2.0.0/24", gateways=("10.2.0.9",))
+    )
     assert [s.gateway for s in networks.facts(item).subnets] == ["10.1.0.1", "fd00:1::1", "10.2.0.9"]
     for host in world.hosts:
         assert subnets(host) == ["10.1.0.0/24", "fd00:1::/64", "10.2.0.0/24"]
@@ -71,7 +73,7 @@ async def test_the_first_subnet_with_a_free_address_is_taken_and_an_address_pick
     world = World(2)
     one, two = world.hosts
     await made(world, "10.1.0.0/30")
-    await update_network(one, "blue", more("10.2.0.0/24"))
+    await update_network(one, one.features.networks.grant_requests, "blue", more("10.2.0.0/24"))
     first = await attach(two, ask())
     assert [text_ip(ip) for ip in first.endpoint.ips] == ["10.1.0.2"]
     second = await attach(two, ask(cookie=8))
@@ -88,7 +90,9 @@ async def test_what_a_newer_host_said_of_a_network_stays_when_this_one_changes_i
     new = msgspec.structs.replace
     newer = new(item.body, rest=("a field of the next version",))
     await one.commit([new(item, version=item.version._replace(counter=1), body=newer)])
-    await update_network(one, "blue", more("10.2.0.0/24", labels={"team": "x"}))
+    await update_network(
+        one, one.features.networks.grant_requests, "blue", more("10.2.0.0/24", labels={"team": "x"})
+    )
     assert one.store.get(item.kind, item.id).body.rest == newer.rest
 
 
@@ -136,15 +140,20 @@ async def test_what_cannot_be_done_is_refused_by_whoever_is_asked_with_nothing_c
     await create_network(world.hosts[1], NetworkRequest("red", subnets=("10.9.0.0/24",)))
     before = [dict(host.networks) for host in world.hosts]
     with pytest.raises(error) as caught:
-        await update_network(world.hosts[asked], "blue", wanted)
+        await update_network(
+            world.hosts[asked], world.hosts[asked].features.networks.grant_requests, "blue", wanted
+        )
     assert caught.value.what.startswith(line)
     assert [dict(host.networks) for host in world.hosts] == before
 
 
 @pytest.mark.parametrize("name", ["none", "host"])
 async def test_what_is_only_a_name_is_not_changed(name):
+    (host,) = World().hosts
     with pytest.raises(BadRequest, match=f"network {name} cannot be changed"):
-        await update_network(World(1).hosts[0], name, NetworkUpdate(labels={"a": "b"}))
+        await update_network(
+            host, host.features.networks.grant_requests, name, NetworkUpdate(labels={"a": "b"})
+        )
 
 
 async def test_without_the_networks_creator_no_subnet_is_added_and_it_is_named():
@@ -152,7 +161,9 @@ async def test_without_the_networks_creator_no_subnet_is_added_and_it_is_named()
     await made(world, "10.1.0.0/24")
     world.down.add(world.hosts[0].me)
     with pytest.raises(Unavailable) as caught:
-        await update_network(world.hosts[1], "blue", more("10.2.0.0/24"))
+        await update_network(
+            world.hosts[1], world.hosts[1].features.networks.grant_requests, "blue", more("10.2.0.0/24")
+        )
     assert (
         caught.value.what
         == "host host1, which adds subnets to network blue, is not alive; nothing was changed"
@@ -173,8 +184,8 @@ async def test_the_successor_of_a_forgotten_creator_adds_subnets_in_its_name_who
         host.take(forgotten(gone.me, others[0].me))
     successor = world.named(gone.grants.successors(network.id)[0])
     other = next(host for host in others if host is not successor)
-    await update_network(other, "blue", more("10.2.0.0/24"))
-    await update_network(successor, "blue", more("10.3.0.0/24"))
+    await update_network(other, other.features.networks.grant_requests, "blue", more("10.2.0.0/24"))
+    await update_network(successor, successor.features.networks.grant_requests, "blue", more("10.3.0.0/24"))
     for host in others:
         assert subnets(host) == ["10.1.0.0/24", "10.2.0.0/24", "10.3.0.0/24"]
         assert not host.grants.invalid
@@ -194,9 +205,9 @@ async def test_a_successor_adds_nothing_before_it_knows_what_the_creator_did(aut
     two.take(forgotten(one.me, two.me))
     two.knows(b"p" * 16, Rank.ALIVE, two.members[one.me].facts)  # a peer that it has not compared with yet
     with pytest.raises(Unavailable, match="not been taken over yet"):
-        await update_network(two, "blue", more("10.2.0.0/24"))
+        await update_network(two, two.features.networks.grant_requests, "blue", more("10.2.0.0/24"))
     assert subnets(two) == ["10.1.0.0/24"]
-    await update_network(one, "blue", more("10.3.0.0/24"))
+    await update_network(one, one.features.networks.grant_requests, "blue", more("10.3.0.0/24"))
     assert subnets(one) == ["10.1.0.0/24", "10.3.0.0/24"], "the creator knows what it did itself"
 
 
@@ -210,7 +221,7 @@ async def test_a_network_whose_creator_and_successors_were_forgotten_gets_no_mor
     with pytest.raises(
         Conflict, match="which created network blue, was forgotten, and so were its successors"
     ) as caught:
-        await update_network(left, "blue", more("10.2.0.0/24"))
+        await update_network(left, left.features.networks.grant_requests, "blue", more("10.2.0.0/24"))
     assert "another network" in caught.value.hint
 
 
@@ -220,7 +231,7 @@ async def test_what_only_the_creator_knows_to_overlap_it_refuses_with_its_reason
     await made(world, "10.1.0.0/24")
     await create_network(one, NetworkRequest("lan", "bridge", subnets=("10.2.0.0/24",)))
     with pytest.raises(Conflict) as caught:
-        await update_network(two, "blue", more("10.2.0.0/24"))
+        await update_network(two, two.features.networks.grant_requests, "blue", more("10.2.0.0/24"))
     assert caught.value.what == (
         "host host1, which adds this network's subnets, refuses: subnet 10.2.0.0/24 overlaps network lan (10.2.0.0/24)"
     )
@@ -232,12 +243,14 @@ async def test_a_lost_answer_is_asked_for_again_and_the_subnet_is_added_once():
     network = await made(world, "10.1.0.0/24")
     world.gossip, two.drop_answers = False, True
     with pytest.raises(Unavailable):
-        await update_network(two, "blue", more("10.2.0.0/24"))
+        await update_network(two, two.features.networks.grant_requests, "blue", more("10.2.0.0/24"))
     assert subnets(two) == ["10.1.0.0/24"]
     two.drop_answers = False
-    await update_network(two, "blue", more("10.2.0.0/24"))
+    await update_network(two, two.features.networks.grant_requests, "blue", more("10.2.0.0/24"))
     assert subnets(two) == subnets(one) == ["10.1.0.0/24", "10.2.0.0/24"]
-    other = await answer_for(one, two.me, SubnetAsk(3, network.id, ("10.2.0.0/24",), ("10.2.0.77",)))
+    other = await answer_for(
+        one.features.addresses.ctx, two.me, SubnetAsk(3, network.id, ("10.2.0.0/24",), ("10.2.0.77",))
+    )
     assert "overlaps network blue" in other.refusal
 
 
@@ -250,7 +263,7 @@ async def test_a_stranger_a_removed_network_and_no_subnet_are_refused_by_the_cre
         (two.me, b"?" * 16, ("10.2.0.0/24",), "not known here"),
         (two.me, network.id, (), "no subnet was specified"),
     ):
-        assert why in (await answer_for(one, asker, SubnetAsk(1, of, named))).refusal
+        assert why in (await answer_for(one.features.addresses.ctx, asker, SubnetAsk(1, of, named))).refusal
 
 
 async def test_a_host_that_lost_its_state_adds_no_subnet():
@@ -259,14 +272,16 @@ async def test_a_host_that_lost_its_state_adds_no_subnet():
     await made(world, "10.1.0.0/24")
     one.alarms.suspend_allocation("state lost")
     with pytest.raises(Conflict, match="no subnet can be added: state lost"):
-        await update_network(two, "blue", more("10.2.0.0/24"))
+        await update_network(two, two.features.networks.grant_requests, "blue", more("10.2.0.0/24"))
 
 
 async def test_a_bridge_network_grows_on_its_own_host():
     world = World(2)
     one, _ = world.hosts
     await create_network(one, NetworkRequest("lan", "bridge", subnets=("10.1.0.0/30",)))
-    await update_network(one, "lan", more("10.2.0.0/24", labels={"a": "b"}))
+    await update_network(
+        one, one.features.networks.grant_requests, "lan", more("10.2.0.0/24", labels={"a": "b"})
+    )
     assert subnets(one, "lan") == ["10.1.0.0/30", "10.2.0.0/24"]
     assert networks.facts(networks.resolve(one, "lan")).labels == {"a": "b"}
     given = [(await attach(one, ask("lan", cookie))).endpoint.ips[0] for cookie in (1, 2)]
@@ -280,7 +295,9 @@ async def test_a_host_restored_from_an_old_disk_gives_no_version_twice():
     restored.take(network)
     restored.world.time += 60
     written = [
-        await update_network(host, "blue", NetworkUpdate(labels={"from": label}))
+        await update_network(
+            host, host.features.networks.grant_requests, "blue", NetworkUpdate(labels={"from": label})
+        )
         for host, label in ((before, "before"), (restored, "after"))
     ]
     assert before.me == restored.me
@@ -291,7 +308,12 @@ async def test_labels_are_set_replaced_and_removed_by_any_host():
     world = World(2)
     one, two = world.hosts
     await made(world, "10.1.0.0/24", labels={"a": "1", "b": "2", "d": "4", "e": "5"})
-    await update_network(two, "blue", NetworkUpdate(labels={"a": "3", "c": ""}, remove_labels=("b", "e")))
+    await update_network(
+        two,
+        two.features.networks.grant_requests,
+        "blue",
+        NetworkUpdate(labels={"a": "3", "c": ""}, remove_labels=("b", "e")),
+    )
     for host in (one, two):
         assert networks.facts(networks.resolve(host, "blue")).labels == {"a": "3", "c": "", "d": "4"}
 
@@ -302,7 +324,7 @@ async def test_the_same_change_again_is_no_error(driver):
     await create_network(one, NetworkRequest("blue", driver, subnets=("10.1.0.0/24",), labels={"a": "1"}))
     wanted = more("10.2.0.0/24", gateways=("10.2.0.9",), labels={"b": "2"}, remove_labels=("a",))
     for host in (one, one, two if driver == "overlay" else one):
-        await update_network(host, "blue", wanted)
+        await update_network(host, host.features.networks.grant_requests, "blue", wanted)
         network = networks.facts(networks.resolve(host, "blue"))
         assert ([subnet.cidr for subnet in network.subnets], network.labels) == (
             ["10.1.0.0/24", "10.2.0.0/24"],
@@ -316,7 +338,9 @@ async def test_a_removal_wins_over_an_update_that_the_remover_never_saw():
     network = await made(world, "10.1.0.0/24")
     world.cut_off.add(two.me)
     for number in range(5):
-        await update_network(two, "blue", NetworkUpdate(labels={"n": str(number)}))
+        await update_network(
+            two, two.features.networks.grant_requests, "blue", NetworkUpdate(labels={"n": str(number)})
+        )
     await remove_network(one, "blue")
     world.heal()
     assert [network.id in host.networks for host in (one, two)] == [False, False]
@@ -329,7 +353,7 @@ async def test_hosts_that_keep_a_removed_network_agree_on_it_though_one_had_not_
     for host in (one, two):
         await attach(host, ask())
     world.cut_off.update({two.me, three.me})
-    await update_network(two, "blue", NetworkUpdate(labels={"a": "b"}))
+    await update_network(two, two.features.networks.grant_requests, "blue", NetworkUpdate(labels={"a": "b"}))
     before = [host.store.get(network.kind, network.id) for host in (one, two)]
     world.heal()
     world.gossip = False
@@ -349,7 +373,7 @@ async def test_a_network_that_is_removed_over_an_attach_is_kept_as_its_record_wa
     world = World(2)
     one, two = world.hosts
     network = await made(world, "10.1.0.0/24")
-    await update_network(one, "blue", more("10.2.0.0/24"))
+    await update_network(one, one.features.networks.grant_requests, "blue", more("10.2.0.0/24"))
     commit = two.commit
 
     async def and_then_the_removal_comes(items, forget=()):
@@ -384,7 +408,9 @@ def test_no_address_is_given_twice_whoever_adds_subnets_in_whatever_partition(se
             action = rng.random()
             try:
                 if action < 0.3:
-                    await update_network(host, "blue", more(rng.choice(POOLS)))
+                    await update_network(
+                        host, host.features.networks.grant_requests, "blue", more(rng.choice(POOLS))
+                    )
                 elif action < 0.8:
                     cookie += 1
                     wish = (f"10.{rng.randint(1, 3)}.0.{rng.randint(1, 14)}",) if rng.random() < 0.3 else ()
@@ -414,7 +440,9 @@ async def test_a_network_that_is_being_removed_changes_no_more():
     await one.commit([removal._tombstone(one.store.get(Kind.NETWORK, network.id))])
     await keep_if_in_use(one, network)
     with pytest.raises(Conflict, match="network blue is being removed"):
-        await update_network(one, "blue", NetworkUpdate(labels={"a": "b"}))
+        await update_network(
+            one, one.features.networks.grant_requests, "blue", NetworkUpdate(labels={"a": "b"})
+        )
 
 
 async def test_labels_that_are_set_at_once_on_one_host_are_all_kept():
@@ -422,7 +450,13 @@ async def test_labels_that_are_set_at_once_on_one_host_are_all_kept():
     network = await made(one.world, "10.1.0.0/24")
     async with trio.open_nursery() as nursery:
         for key in "abc":
-            nursery.start_soon(update_network, one, "blue", NetworkUpdate(labels={key: "x"}))
+            nursery.start_soon(
+                update_network,
+                one,
+                one.features.networks.grant_requests,
+                "blue",
+                NetworkUpdate(labels={key: "x"}),
+            )
     assert one.networks[network.id].labels == {"a": "x", "b": "x", "c": "x"}
 
 
@@ -433,7 +467,7 @@ async def test_subnets_that_are_added_at_once_are_counted_one_after_the_other(dr
 
     async def add(cidr):
         with suppress(BadRequest):
-            await update_network(one, "blue", more(cidr))
+            await update_network(one, one.features.networks.grant_requests, "blue", more(cidr))
 
     async with trio.open_nursery() as nursery:
         for n in range(3):
@@ -453,21 +487,30 @@ async def test_only_a_bridges_new_subnet_waits_for_the_kernel(driver, wanted, se
     (one,) = World().hosts
     await made(one.world, "10.1.0.0/24", driver=driver)
     one.reconciler.settles = 0
-    await update_network(one, "blue", wanted)
+    await update_network(one, one.features.networks.grant_requests, "blue", wanted)
     assert one.reconciler.settles == settles
 
 
 async def test_what_is_there_is_not_written_again_and_a_gateway_left_open_may_be_any():
     (one,) = World().hosts
     network = await made(one.world, "10.1.0.0/24", gateways=("10.1.0.9",), labels={"a": "b"})
-    assert unsigned(await update_network(one, "blue", more("10.1.0.0/24", labels={"a": "b"}))) == network
+    assert (
+        unsigned(
+            await update_network(
+                one, one.features.networks.grant_requests, "blue", more("10.1.0.0/24", labels={"a": "b"})
+            )
+        )
+        == network
+    )
     assert len(one.disk.batches) == 1
 
 
 async def test_a_bad_label_keeps_the_subnet_from_being_added():
     (one,) = blue(1)
     with pytest.raises(BadRequest):
-        await update_network(one, "blue", more("10.2.0.0/24", labels={"": "x"}))
+        await update_network(
+            one, one.features.networks.grant_requests, "blue", more("10.2.0.0/24", labels={"": "x"})
+        )
     assert one.disk.batches == []
 
 
@@ -481,13 +524,15 @@ async def test_the_version_of_new_labels_is_the_clocks_above_the_last_and_below_
     one, two = blue(2)
     two.take(msgspec.structs.replace(networks.by_id(two, NET), version=Version(0, before, one.me)))
     two.wall_ms = lambda: clock_s * 1000
-    assert (await update_network(two, "blue", more(labels={"a": "b"}))).version == Version(0, after, two.me)
+    assert (
+        await update_network(two, two.features.networks.grant_requests, "blue", more(labels={"a": "b"}))
+    ).version == Version(0, after, two.me)
 
 
 async def test_new_labels_do_not_write_added_subnets_into_the_record():
     (one,) = blue(1)
     for wanted in (more("10.2.0.0/24"), more(labels={"a": "b"})):
-        await update_network(one, "blue", wanted)
+        await update_network(one, one.features.networks.grant_requests, "blue", wanted)
     assert subnets(one) == ["10.1.0.0/24", "10.2.0.0/24"]
 
 
@@ -499,7 +544,7 @@ async def test_a_network_that_is_removed_while_an_update_waits_is_not_changed(wa
 
     async def refused():
         with pytest.raises(Conflict, match="network blue was removed meanwhile"):
-            await update_network(one, "blue", wanted)
+            await update_network(one, one.features.networks.grant_requests, "blue", wanted)
 
     async with trio.open_nursery() as nursery, one.locks.planning:
         nursery.start_soon(refused)
@@ -511,23 +556,27 @@ async def test_a_network_that_is_removed_while_an_update_waits_is_not_changed(wa
 async def test_no_subnet_is_added_before_the_creator_is_known():
     (one,) = blue(1, granted=False)
     with pytest.raises(Unavailable, match="does not know yet which host created network blue"):
-        await update_network(one, "blue", more("10.2.0.0/24"))
+        await update_network(one, one.features.networks.grant_requests, "blue", more("10.2.0.0/24"))
 
 
 @pytest.mark.parametrize("granted", [True, False])
 async def test_a_host_that_is_not_the_creator_adds_no_subnet_for_another(granted):
     one, two = blue(2, granted=granted)
     ask = SubnetAsk(1, NET, ("10.2.0.0/24",))
-    assert (await answer_for(two, one.me, ask)).refusal.startswith("only the host that created a network")
+    assert (await answer_for(two.features.addresses.ctx, one.me, ask)).refusal.startswith(
+        "only the host that created a network"
+    )
     await remove_network(one, "blue")
-    assert (await answer_for(two, one.me, ask)).refusal == "the network is not known here, or was removed"
+    assert (
+        await answer_for(two.features.addresses.ctx, one.me, ask)
+    ).refusal == "the network is not known here, or was removed"
 
 
 async def test_each_repeated_ask_gets_its_own_grant_again_and_a_suspect_no_share():
     one, two, three = blue(3)
     one.members[three.me].suspicion = Suspicion(incarnation=1, since=one.now(), scale=1)
     asks = [SubnetAsk(1, NET, ("10.2.0.0/24",), ("10.2.0.9",)), SubnetAsk(2, NET, ("10.3.0.0/24",))]
-    answers = [await answer_for(one, two.me, ask) for ask in asks * 2]
+    answers = [await answer_for(one.features.addresses.ctx, two.me, ask) for ask in asks * 2]
     assert [answer.grants[0].body.opens[0].gateway for answer in answers] == ["10.2.0.9", "10.3.0.1"] * 2
     assert [[item.body.owner for item in batch] for batch in one.disk.batches] == [[one.me, two.me]] * 2
 
@@ -535,17 +584,21 @@ async def test_each_repeated_ask_gets_its_own_grant_again_and_a_suspect_no_share
 async def test_subnets_of_both_families_are_added_together_and_are_the_same_again_only_in_both():
     one, two = blue(2, V4, V6)
     pair, gateways = ("10.2.0.0/24", "fd00:2::/64"), ("10.2.0.9", "fd00:2::9")
-    await update_network(two, "blue", more(*pair, gateways=gateways))
+    await update_network(two, two.features.networks.grant_requests, "blue", more(*pair, gateways=gateways))
     assert [(each.cidr, each.gateway) for each in two.networks[NET].subnets[2:]] == [
         *zip(pair, gateways, strict=True)
     ]
-    assert (await answer_for(one, two.me, SubnetAsk(1, NET, pair, gateways))).grants == (
-        one.disk.batches[0][0],
-    )
+    assert (
+        await answer_for(one.features.addresses.ctx, two.me, SubnetAsk(1, NET, pair, gateways))
+    ).grants == (one.disk.batches[0][0],)
     with pytest.raises(Conflict, match="its gateway is fd00:2::9, not fd00:2::8"):
-        await update_network(two, "blue", more(*pair, gateways=("10.2.0.9", "fd00:2::8")))
+        await update_network(
+            two, two.features.networks.grant_requests, "blue", more(*pair, gateways=("10.2.0.9", "fd00:2::8"))
+        )
     with pytest.raises(Conflict, match="overlaps network blue"):
-        await update_network(two, "blue", more("10.2.0.0/24", "fd00:3::/64"))
+        await update_network(
+            two, two.features.networks.grant_requests, "blue", more("10.2.0.0/24", "fd00:3::/64")
+        )
 
 
 async def test_the_subnet_of_a_network_that_this_version_cannot_read_is_given_to_no_other():
@@ -555,7 +608,7 @@ async def test_the_subnet_of_a_network_that_this_version_cannot_read_is_given_to
         await create_network(one, NetworkRequest("red", subnets=(V4.cidr,)))
     await create_network(one, NetworkRequest("red"))
     with pytest.raises(Conflict, match="overlaps network blue"):
-        await update_network(one, "red", more(V4.cidr))
+        await update_network(one, one.features.networks.grant_requests, "red", more(V4.cidr))
 
 
 async def test_a_successor_adds_no_subnet_for_a_creator_that_only_left():
@@ -563,18 +616,30 @@ async def test_a_successor_adds_no_subnet_for_a_creator_that_only_left():
     one.world.down.add(one.me)
     two.knows(one.me, Rank.LEFT, two.members[one.me].facts)
     with pytest.raises(Unavailable, match="host1, which adds subnets"):
-        await update_network(two, "blue", more("10.2.0.0/24"))
+        await update_network(two, two.features.networks.grant_requests, "blue", more("10.2.0.0/24"))
 
 
 async def test_a_label_that_is_removed_and_set_at_once_is_set_and_the_last_one_can_go():
     (one,) = blue(1, labels={"a": "1"})
     for labels in ({"a": "2"}, {}):
-        changed = await update_network(one, "blue", NetworkUpdate(labels=labels, remove_labels=("a",)))
+        changed = await update_network(
+            one,
+            one.features.networks.grant_requests,
+            "blue",
+            NetworkUpdate(labels=labels, remove_labels=("a",)),
+        )
         assert changed.body.labels == labels
 
 
 async def test_the_labels_that_are_there_count_towards_what_a_record_holds():
     (one,) = blue(1, labels={f"k{number}": "" for number in range(64)})
     with pytest.raises(BadRequest):
-        await update_network(one, "blue", NetworkUpdate(labels={"new": ""}))
-    await update_network(one, "blue", NetworkUpdate(labels={"new": ""}, remove_labels=("k0",)))
+        await update_network(
+            one, one.features.networks.grant_requests, "blue", NetworkUpdate(labels={"new": ""})
+        )
+    await update_network(
+        one,
+        one.features.networks.grant_requests,
+        "blue",
+        NetworkUpdate(labels={"new": ""}, remove_labels=("k0",)),
+    )

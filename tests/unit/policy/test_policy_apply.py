@@ -8,7 +8,6 @@ import pytest
 from meshd.errors import Unavailable
 from meshd.model import Kind
 from meshd.policy import requests, scenes
-from meshd.services.table import ServiceTable
 from tests.support.attaching import made
 from tests.support.policy_site import PolicySite, file
 
@@ -270,11 +269,14 @@ async def test_every_write_keeps_shared_flows_and_exposes_no_backend(site, monke
     async def check(source, items):
         await committed(source, items)
         seen.append(items)
-        assert scenes.judge(other, "web", "db", "5432", "").allowed
-        assert not scenes.judge(other, "cache", "db", "5432", "").allowed
-        for service in other.part(ServiceTable).values():
+        assert scenes.judge(other.features.policy.policy_ctx, "web", "db", "5432", "").allowed
+        assert not scenes.judge(other.features.policy.policy_ctx, "cache", "db", "5432", "").allowed
+        for service in other.features.services.service_table.values():
             port = service.ports[0].partition(":")[0]
-            assert not (service.published and scenes.judge(other, "outside", service.name, port, "").allowed)
+            assert not (
+                service.published
+                and scenes.judge(other.features.policy.policy_ctx, "outside", service.name, port, "").allowed
+            )
 
     monkeypatch.setattr(site.world, "committed", check)
     await site.apply(second, prune=True)
@@ -299,7 +301,9 @@ async def test_ports_that_stay_published_are_open_during_the_change(site, monkey
 
     async def note(source, items):
         await committed(source, items)
-        seen.extend([*each.published] for each in site.world.hosts[1].part(ServiceTable).values())
+        seen.extend(
+            [*each.published] for each in site.world.hosts[1].features.services.service_table.values()
+        )
 
     monkeypatch.setattr(site.world, "committed", note)
     await site.apply(text % new)

@@ -17,12 +17,9 @@ from meshd.plan.elements import Usage
 from meshd.policy import groups, history, recorder
 from meshd.policy.chains import DENIED_S, IN, OUT, OUTCOMES
 from meshd.policy.decide import decide
-from meshd.policy.enforce import Enforcer
 from meshd.policy.peers import address_peer, endpoint_peer
 from meshd.policy.recorder import Recorder
-from meshd.policy.records import Policies
 from meshd.policy.selectors import parse_port
-from meshd.services.table import ServiceTable
 from meshd.state.compose import PROJECT, SERVICE
 from tests.support.attaching import ask, made
 from tests.support.policy_site import PolicySite
@@ -66,7 +63,7 @@ class Audit(PolicySite):
         return await attach(self.world.hosts[host], request)
 
     async def end(self, attached):
-        await detach(self.world.named(attached.endpoint.host), attached.id)
+        await detach(self.world.named(attached.endpoint.host).features.endpoints.ctx, attached.id)
 
     def send(self, source, destination, port):
         """Each end is an attached endpoint or an address."""
@@ -83,14 +80,14 @@ class Audit(PolicySite):
                 self._count(end.id, end.endpoint.host, name, OUTCOMES[way, True], ip, *rest)
 
     def _count(self, id_, host, name, *fields):
-        tables, found = self.world.named(host).part(Enforcer).tables, self.sets[host]
+        tables, found = self.world.named(host).features.policy.enforcer.tables, self.sets[host]
         tables.take_changes()
         key = tables.key(name, names.veth(id_), *fields)
         found[key] = found.get(key, (0,))[0] + 1, self.world.time
 
     def passes(self, source, destination, port):
         """Return whether a rule allows a flow."""
-        network, policy = self.cluster.networks[self.id], self.cluster.part(Policies).of(self.id)
+        network, policy = self.cluster.networks[self.id], self.cluster.features.policy.policies.of(self.id)
         ends = [
             address_peer(network, packed(end))
             if isinstance(end, str)
@@ -213,7 +210,7 @@ async def test_a_call_to_a_compose_service_is_allowed_for_its_project_only(site)
     caller = await site.add("shop-worker-1", composed("shop", "worker"))
     other = await site.add("blog-web-1", composed("blog", "web"), aliases=("web",))
     await site.ok("POST", "services", {"network": "blue", "name": "web", "ports": ["80:8000"]})
-    (id_,) = site.cluster.part(ServiceTable)
+    (id_,) = site.cluster.features.services.service_table
     item = site.cluster.store.get(Kind.SERVICE, id_)
     version = item.version._replace(counter=item.version.counter + 1)
     await site.cluster.commit([replace(item, version=version, body=replace(item.body, owner="shop/web"))])
@@ -278,7 +275,12 @@ async def test_the_history_survives_a_restart_and_a_damaged_file_is_set_aside(si
     site.send(await site.add("web", {"app": "web"}), VRRP, "112/ip")
 
     async def one_life():
-        own = Recorder(cluster)
+        own = Recorder(
+            cluster,
+            cluster.features.policy.policies,
+            cluster.features.policy.enforcer,
+            cluster.features.policy.domain_rules,
+        )
         async with trio.open_nursery() as nursery:
             nursery.start_soon(own.run)
             await trio.testing.wait_all_tasks_blocked()
@@ -301,7 +303,15 @@ async def test_a_new_flow_is_saved_at_once_unless_the_list_is_large(
     monkeypatch.setattr(recorder, "SMALL", small)
     cluster, file = site.cluster, tmp_path / recorder.FILE
     cluster.settings = replace(cluster.settings, host=replace(cluster.settings.host, state_dir=str(tmp_path)))
-    web, own = await site.add("web", {"app": "web"}), Recorder(cluster)
+    web, own = (
+        await site.add("web", {"app": "web"}),
+        Recorder(
+            cluster,
+            cluster.features.policy.policies,
+            cluster.features.policy.enforcer,
+            cluster.features.policy.domain_rules,
+        ),
+    )
     async with trio.open_nursery() as nursery:
         nursery.start_soon(own.run)
         await trio.testing.wait_all_tasks_blocked()

@@ -10,13 +10,10 @@ import trio
 import trio.testing
 from msgspec.structs import replace
 
-from meshd.dns.server import Resolver
 from meshd.model import text_ip
 from meshd.plan.elements import key_fields
 from meshd.policy import domains, lookupfiles, lookups
 from meshd.policy.domains import DomainRules
-from meshd.policy.enforce import Enforcer
-from meshd.policy.records import Policies
 from tests.support.policy_site import PolicySite
 
 ONE, TWO = "203.0.113.1", "203.0.113.2"
@@ -37,11 +34,11 @@ class Rig(PolicySite):
         await self.isolate(egress=True)
         await self.allow("web", "domain:API.example.com.", "443")
         await self.allow("web", "domain:*.cdn.test", "80")
-        self.rules = host.part(DomainRules)
+        self.rules = host.features.policy.domain_rules
         return self
 
     def watch(self):
-        return self.cluster.part(Resolver).directory.watch_of(text_ip(self.web.ips[0]))
+        return self.cluster.features.dns.resolver.directory.watch_of(text_ip(self.web.ips[0]))
 
     async def look_up(self, name, *records, ttl=100):
         query = dns.message.make_query(name, "A")
@@ -53,7 +50,7 @@ class Rig(PolicySite):
             await self.watch().admit(reply.to_wire())
 
     def in_kernel(self, name="resolved4"):
-        tables = self.cluster.part(Enforcer).tables
+        tables = self.cluster.features.policy.enforcer.tables
         tables.take_changes()
         return sorted(
             text_ip(key_fields(each, tables.sets)[1]) for each in tables.wanted() if each.set == name
@@ -185,7 +182,12 @@ async def test_a_restart_keeps_each_answer_for_the_rest_of_its_time(rig, tmp_pat
         await rig.look_up("api.example.com", ONE, ttl=ttl)
     (tmp_path / lookupfiles.FOLDER / ("0" * 32)).write_bytes(b"\xc1damaged")
     rig.world.time += 500
-    restarted = DomainRules(rig.cluster, rig.cluster.part(Policies))
+    restarted = DomainRules(
+        rig.cluster,
+        rig.cluster.features.dns.resolver,
+        rig.cluster.features.dns.static_names,
+        rig.cluster.features.policy.policies,
+    )
     kept = restarted.lookups[rig.web_id]
     assert (kept[packed(ONE)], kept[packed(TWO)]) == ((("api.example.com",), ()), ((), ("a.cdn.test",)))
     rig.world.time += 501 + lookups.GRACE_S

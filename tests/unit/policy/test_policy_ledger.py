@@ -2,7 +2,6 @@
 
 import pytest
 
-from meshd.policy.ledger import Ledger
 from tests.support.policy_site import PolicySite
 
 
@@ -12,13 +11,13 @@ async def site():
 
 
 def listed(host):
-    ledger = host.part(Ledger)
+    ledger = host.features.policy.ledger
     ledger.take_changes()
     return ledger.wanted()
 
 
 def compared(host, held):
-    revived, incomplete = host.part(Ledger).compare(held)
+    revived, incomplete = host.features.policy.ledger.compare(held)
     return [each.body.source for each in revived], len(incomplete)
 
 

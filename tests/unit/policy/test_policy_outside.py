@@ -13,7 +13,6 @@ from meshd.model import Rule
 from meshd.policy import newrules, records
 from meshd.policy.classes import address_ranges
 from meshd.policy.peers import address_peer
-from meshd.policy.records import Policies
 from meshd.policy.requests import rule_of
 from meshd.policy.selectors import matches, parse_end
 from meshd.state.internet import NOT_PUBLIC
@@ -158,7 +157,9 @@ async def test_a_rule_for_a_service_called_internet_survives_an_export(site):
     await fresh.apply(await site.export())
     assert [
         each.destination
-        for each in fresh.cluster.part(Policies).of(fresh.cluster.networks.named("blue")).rules.values()
+        for each in fresh.cluster.features.policy.policies.of(
+            fresh.cluster.networks.named("blue")
+        ).rules.values()
     ] == ["internet"]
 
 
@@ -170,7 +171,7 @@ async def test_a_new_rule_needs_all_members_and_a_rollback_raises_an_alarm(site,
     assert "host2" in (await site.rule("web", to, port, refused=True))["what"]
     assert "host2" in (await site.refused("POST", "apply", file(text.replace('"cache"', '"web"'))))["what"]
     await site.rule("web", "db", "80")
-    newrules.update_alarm(site.cluster, site.cluster.part(Policies))
+    newrules.update_alarm(site.cluster, site.cluster.features.policy.policies)
     assert site.cluster.alarms.is_active(newrules.OLD_MEMBER)
 
 

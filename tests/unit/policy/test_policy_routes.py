@@ -11,9 +11,6 @@ from meshd.plan import names
 from meshd.plan.elements import Element, Usage
 from meshd.policy import enforceable, requests
 from meshd.policy.chains import IN, OUTCOMES
-from meshd.policy.editor import Editor
-from meshd.policy.enforce import Enforcer
-from meshd.policy.records import Policies
 from tests.support.attaching import ask, made
 from tests.support.policy_site import PolicySite
 from tests.support.world import attach
@@ -26,12 +23,12 @@ async def site():
 
 def admit(cluster, new):
     """Present a new endpoint to the policy's ruleset, as the real reconciler does before it creates the port."""
-    with cluster.part(Enforcer).tables.on_attach(new.id, new.endpoint, new.attachment):
+    with cluster.features.policy.enforcer.tables.on_attach(new.id, new.endpoint, new.attachment):
         pass
 
 
 def update_alarms(cluster):
-    enforceable.update_alarms(cluster, cluster.part(Policies))
+    enforceable.update_alarms(cluster, cluster.features.policy.policies)
     return {code: text for code, text in cluster.alarms.items() if code.startswith("policy")}
 
 
@@ -83,7 +80,7 @@ async def test_changes_on_both_sides_of_a_partition_are_kept_and_the_silent_host
     site.world.cut_off = {other.me}
     (warning,) = (await site.isolate(select="db"))["warnings"]
     assert "no confirmation from host2" in warning
-    await other.part(Editor).isolate("blue", "web", ingress=True, egress=False, audit=False)
+    await other.features.policy.editor.isolate("blue", "web", ingress=True, egress=False, audit=False)
     site.world.heal()
     assert [each["select"] for each in await site.ok("GET", "policy")] == ["db", "web"]
 
@@ -94,7 +91,7 @@ async def test_an_isolation_outlives_an_earlier_removal_that_its_host_had_missed
     (isolation,) = (await site.isolate())["entries"]
     await site.ok("DELETE", f"policy/entries/{isolation['id']}")
     site.world.time += 1
-    await other.part(Editor).isolate("blue", "*", ingress=True, egress=False, audit=False)
+    await other.features.policy.editor.isolate("blue", "*", ingress=True, egress=False, audit=False)
     site.world.heal()
     assert await site.ok("GET", "policy") == [isolation]
 
@@ -255,7 +252,7 @@ async def test_a_trace_names_the_isolation_and_notices_a_host_that_does_not_enfo
 
 async def test_packets_are_counted_from_the_daemons_start_not_from_the_first_housekeeping(site, monkeypatch):
     await site.isolate(select="app=web")
-    enforcer, counts = site.cluster.part(Enforcer), [100, 103]
+    enforcer, counts = site.cluster.features.policy.enforcer, [100, 103]
     enforcer.tables.take_changes()
 
     async def learned(_, name):
@@ -270,6 +267,6 @@ async def test_packets_are_counted_from_the_daemons_start_not_from_the_first_hou
 async def test_the_advice_for_too_many_flows_names_this_clusters_table(site, monkeypatch):
     cluster = site.cluster
     cluster.settings = replace(cluster.settings, vxlan=replace(cluster.settings.vxlan, port=4790))
-    monkeypatch.setattr(cluster.part(Enforcer), "_full_at", cluster.now())
-    await cluster.part(Enforcer).maintain()
+    monkeypatch.setattr(cluster.features.policy.enforcer, "_full_at", cluster.now())
+    await cluster.features.policy.enforcer.maintain()
     assert "nft list table bridge meshd-4790_policy |" in cluster.alarms["policy-flows-full"]

@@ -11,13 +11,9 @@ from meshd.networks.networks import create_network
 from meshd.networks.removal import keep_if_in_use, remove_network
 from meshd.policy import records
 from meshd.policy.apply import routes
-from meshd.policy.editor import Editor
-from meshd.policy.records import Policies
 from meshd.policy.twins import Merger
-from meshd.runtime.clusterlock import ClusterLock
 from meshd.services import manage
 from meshd.services.spec import ServiceRequest
-from meshd.services.table import ServiceTable
 from meshd.state import edits
 from meshd.state.networks.request import NetworkRequest
 from tests.support.attaching import ask
@@ -38,17 +34,14 @@ ports = ["80:8000"]
 """
 
 
-class Call:
-    def __init__(self, cluster):
-        self.cluster = cluster
-
-
 async def apply(host, text=FILE, **flags):
-    return await routes._apply_file(Call(host), routes.ApplyRequest(text.encode(), **flags))
+    return await routes._apply_file(
+        host.features.policy.apply_ctx, None, routes.ApplyRequest(text.encode(), **flags)
+    )
 
 
 async def export(host):
-    return await routes._export_file(Call(host))
+    return await routes._export_file(host.features.policy.apply_ctx, None)
 
 
 async def split(world, first=HIGH, second=LOW, **settings):
@@ -65,14 +58,14 @@ async def run(host, network="shop", name="app"):
 
 
 async def isolate(host, network="shop"):
-    await host.part(Editor).isolate(network, "*", ingress=True, egress=False, audit=False)
+    await host.features.policy.editor.isolate(network, "*", ingress=True, egress=False, audit=False)
 
 
 async def settle(world, rounds=2):
     world.heal()
     for _ in range(rounds):
         for host in world.hosts:
-            await host.part(Merger).round()
+            await host.features.policy.merger.round()
 
 
 def alarms(host):
@@ -80,11 +73,11 @@ def alarms(host):
 
 
 def contents(host, network):
-    policy = host.part(Policies).of(network)
+    policy = host.features.policy.policies.of(network)
     return (
         [each.selector for each in policy.isolations.values()],
         sorted(f"{each.source} {each.destination}" for each in policy.rules.values()),
-        {each.name: each.ports for each in host.part(ServiceTable).on(network).values()},
+        {each.name: each.ports for each in host.features.services.service_table.on(network).values()},
     )
 
 
@@ -119,7 +112,7 @@ async def test_the_keeper_gets_the_policy_services_and_labels_of_the_empty_twin(
     world = World(2)
     one, two = await split(world)
     await run(one)
-    await one.part(Editor).allow("shop", "app", "db", ())
+    await one.features.policy.editor.allow("shop", "app", "db", ())
     await apply(two)
     await settle(world)
     for host in (one, two):
@@ -133,7 +126,7 @@ async def test_a_merge_never_allows_more_than_in_the_end(autojump_clock):
     await run(one)
     await apply(two)
     seen = []
-    one.part(Policies).listeners.append(lambda _: seen.append(contents(one, HIGH)))
+    one.features.policy.policies.listeners.append(lambda _: seen.append(contents(one, HIGH)))
     await settle(world)
     assert seen[-1] == APPLIED
     assert all(services or not rules for _, rules, services in seen), "the rule would allow all ports"
@@ -148,7 +141,13 @@ async def test_what_is_removed_after_a_merge_stays_removed(autojump_clock):
     await settle(world)
     await apply(one, "version = 1\n[network.shop]", prune=True)
     for host in (one, two):  # as after a restart
-        await Merger(host).round()
+        await Merger(
+            host,
+            host.features.services.ctx,
+            host.features.networks.cluster_lock,
+            host.features.policy.policies,
+            host.features.policy.editor,
+        ).round()
     assert contents(two, HIGH) == ([], [], {})
 
 
@@ -183,7 +182,7 @@ async def test_a_rule_that_was_removed_from_the_twin_stays_on_the_keeper(autojum
     one, two = await split(world)
     await run(one)
     for host in (one, two):
-        await host.part(Editor).allow("shop", "app", "db", ())
+        await host.features.policy.editor.allow("shop", "app", "db", ())
     await trio.sleep(1)
     (rule,) = two.store.live(Kind.RULE)
     await two.commit([records.ended(rule, two.me, now_ms=two.wall_ms())])
@@ -209,7 +208,7 @@ async def test_a_twin_with_other_subnets_stays_after_its_last_container_stops(au
     one, two = await split(world)
     await run(one)
     await run(two)
-    await detach(two, *two.endpoints.on(LOW))
+    await detach(two.features.endpoints.ctx, *two.endpoints.on(LOW))
     await settle(world)
     for host in (one, two):
         assert "stopped containers may still need" in alarms(host)[0]
@@ -217,7 +216,7 @@ async def test_a_twin_with_other_subnets_stays_after_its_last_container_stops(au
 
 async def test_a_failing_merge_syncs_only_with_the_twins_hosts_and_backs_off(autojump_clock, monkeypatch):
     world = World(3)
-    arbiter = world.named(world.hosts[0].part(ClusterLock).arbiter())
+    arbiter = world.named(world.hosts[0].features.networks.cluster_lock.arbiter())
     world.hosts.sort(key=lambda host: host is not arbiter)
     one, two = await split(world, LOW, HIGH)
     world.heal()
@@ -229,7 +228,7 @@ async def test_a_failing_merge_syncs_only_with_the_twins_hosts_and_backs_off(aut
 
     monkeypatch.setattr(one.streams, "exchange", exchange)
     for number in range(30):  # noqa: B007
-        await one.part(Merger).round()
+        await one.features.policy.merger.round()
     assert asked == [(each, two.me) for each in (0, 4, 12, 28)]
     assert "no answer over TCP" in alarms(one)[0]
 
@@ -239,12 +238,12 @@ async def both_in_use(one, two):
 
 
 async def other_service(one, two):
-    await manage.create(one, ServiceRequest("shop", "web", ("80",)))
-    await manage.create(two, ServiceRequest("shop", "web", ("81",)))
+    await manage.create(one.features.services.ctx, ServiceRequest("shop", "web", ("80",)))
+    await manage.create(two.features.services.ctx, ServiceRequest("shop", "web", ("81",)))
 
 
 async def rule_for_own_subnet(one, two):
-    await two.part(Editor).allow("shop", two.networks[HIGH].subnets[0].cidr, "db", ())
+    await two.features.policy.editor.allow("shop", two.networks[HIGH].subnets[0].cidr, "db", ())
 
 
 @pytest.mark.parametrize(
@@ -271,7 +270,7 @@ async def test_twins_that_cannot_be_merged_stay_and_are_reported(cause, why, aut
 
 async def test_a_twin_whose_endpoint_is_still_on_its_way_is_not_removed(autojump_clock):
     world = World(2)
-    arbiter = world.named(world.hosts[0].part(ClusterLock).arbiter())
+    arbiter = world.named(world.hosts[0].features.networks.cluster_lock.arbiter())
     world.hosts.sort(key=lambda host: host is not arbiter)
     one, two = await split(world, LOW, HIGH)
     await run(two)
@@ -279,10 +278,16 @@ async def test_a_twin_whose_endpoint_is_still_on_its_way_is_not_removed(autojump
     world.cut_off.clear()
     one.take(two.store.get(Kind.NETWORK, HIGH))
     one.streams.silent.add(two.me)
-    await one.part(Merger).round()
+    await one.features.policy.merger.round()
     assert HIGH in one.networks
     one.streams.silent.clear()
-    await Merger(one).round()
+    await Merger(
+        one,
+        one.features.services.ctx,
+        one.features.networks.cluster_lock,
+        one.features.policy.policies,
+        one.features.policy.editor,
+    ).round()
     assert HIGH in one.networks
     assert "both have endpoints" in alarms(one)[0]
 
@@ -293,7 +298,7 @@ async def test_a_twin_stays_while_a_host_that_may_use_it_is_unreachable(autojump
     await run(one)
     world.heal()
     world.down.add(two.me)
-    await one.part(Merger).round()
+    await one.features.policy.merger.round()
     assert "it may have endpoints on host2 (unreachable)" in alarms(one)[0]
     world.down.clear()
     await settle(world)
@@ -322,8 +327,8 @@ async def test_changes_that_arrive_after_the_merge_reach_the_keeper(autojump_clo
     world.heal()
     world.gossip = False
     await isolate(two, LOW.hex())
-    await two.part(Editor).allow(LOW.hex(), "app", "web", ())
-    await manage.create(two, ServiceRequest(LOW.hex(), "web", ("80:8000",)))
+    await two.features.policy.editor.allow(LOW.hex(), "app", "web", ())
+    await manage.create(two.features.services.ctx, ServiceRequest(LOW.hex(), "web", ("80:8000",)))
     await remove_network(one, LOW.hex(), into=HIGH)
     await settle(world)
     assert contents(one, HIGH) == contents(two, HIGH) == APPLIED
@@ -339,7 +344,13 @@ async def test_a_recreated_network_inherits_nothing_from_the_removed_one(autojum
         await remove_network(source, "shop")
         other.take(await create_network(source, NetworkRequest("shop"), network_id=new))
         world.gossip = True
-        await Merger(other).round()  # the new network has arrived before the tombstone
+        await Merger(
+            other,
+            other.features.services.ctx,
+            other.features.networks.cluster_lock,
+            other.features.policy.policies,
+            other.features.policy.editor,
+        ).round()  # the new network has arrived before the tombstone
         await settle(world)
         assert ([*other.networks], contents(other, new)) == ([new], ([], [], {}))
 

@@ -13,7 +13,6 @@ from meshd.endpoints.detach import detach
 from meshd.endpoints.request import AttachRequest, Netns
 from meshd.errors import KernelError
 from meshd.hosts.health import shut
-from meshd.hosts.own_record import OwnRecord
 from meshd.model import Item, Kind, Rank, Version
 from meshd.networks import networks
 from meshd.node.core import ALONE_S
@@ -57,7 +56,7 @@ async def test_a_host_that_was_set_up_anew_gives_up_the_one_before_once_it_knows
     machine.neighbour_limits = dict
     async with machine.daemon(Life()) as cluster, trio.open_nursery() as nursery:
         here = msgspec.structs.replace(cluster.hosts[ME], hardware=b"\2\0\0\0\0\1")
-        await cluster.part(OwnRecord).publish(here)
+        await cluster.features.hosts.own_record.publish(here)
         facts = msgspec.structs.replace(cluster.members[ME].facts, session=before)
         for kind, rank, body in ((Kind.HOST, 0, here), (Kind.MEMBER, Rank.FAILED, facts)):
             cluster.node.take_fetched(
@@ -80,12 +79,12 @@ async def attached(host):
 async def test_a_device_that_nobody_takes_into_the_container_is_given_time_whoever_had_its_address_before():
     (host,) = World().hosts
     await networks.create_network(host, NetworkRequest("blue", "overlay", ("10.1.0.0/24",)))
-    found, abandoned = await attached(host), Abandoned(host)
+    found, abandoned = await attached(host), Abandoned(host.features.endpoints.ctx)
     assert await abandoned.find() == []
     host.world.time += VANISHED_GRACE_S
     for _ in range(2):  # its release may fail
         assert await abandoned.find() == [found.id]
-    await detach(host, found.id)
+    await detach(host.features.endpoints.ctx, found.id)
     assert (await attached(host)).id == found.id
     assert await abandoned.find() == []
 
@@ -105,7 +104,7 @@ def test_a_round_that_takes_long_is_followed_by_a_longer_rest(used, rest):
 async def test_a_device_that_was_seen_to_be_moved_is_not_asked_for_until_a_runtime_puts_it_back():
     (host,) = World().hosts
     await networks.create_network(host, NetworkRequest("blue", "overlay", ("10.1.0.0/24",)))
-    found, abandoned = await attached(host), Abandoned(host)
+    found, abandoned = await attached(host), Abandoned(host.features.endpoints.ctx)
     host.kernel.moved.add(host.attachments[found.id].peer_if)
     for _ in range(2):
         assert await abandoned.find() == []
@@ -124,7 +123,7 @@ async def test_of_several_devices_each_is_followed_by_itself():
     (host,) = World().hosts
     await networks.create_network(host, NetworkRequest("blue", "overlay", ("10.1.0.0/24",)))
     ids = [(await attach(host, AttachRequest("blue", Netns(n, BOOT, f"/ns{n}")))).id for n in range(1, 5)]
-    abandoned = Abandoned(host)
+    abandoned = Abandoned(host.features.endpoints.ctx)
     host.locks.callers.update(dict.fromkeys(ids, 77))
     host.kernel.moved.update(host.attachments[id_].peer_if for id_ in ids[:2])
     await abandoned.find()
@@ -141,7 +140,7 @@ async def test_of_several_devices_each_is_followed_by_itself():
 async def test_the_hosts_own_device_and_one_without_an_endpoint_are_not_asked_for():
     (host,) = World().hosts
     await networks.create_network(host, NetworkRequest("blue", "overlay", ("10.1.0.0/24",)))
-    found, abandoned = await attached(host), Abandoned(host)
+    found, abandoned = await attached(host), Abandoned(host.features.endpoints.ctx)
     host.attachments[b"x" * 16] = host.attachments[found.id]
     host.attachments[found.id] = msgspec.structs.replace(host.attachments[found.id], netns_cookie=0)
     host.kernel.links_exist = None

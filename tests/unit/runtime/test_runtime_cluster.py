@@ -8,11 +8,10 @@ import trio
 import trio.testing
 
 from meshd.config import TOMBSTONES_MIN, parse
-from meshd.endpoints.voided import Voided
 from meshd.errors import Conflict, StateError, Unavailable
 from meshd.hosts import duplicate_id, leave
 from meshd.hosts.health import health
-from meshd.hosts.own_record import CLONE_SILENT_S, CLONED, OwnRecord
+from meshd.hosts.own_record import CLONE_SILENT_S, CLONED
 from meshd.hosts.views import seeds
 from meshd.messages import BlockAnswer
 from meshd.model import (
@@ -33,7 +32,6 @@ from meshd.model import (
     Version,
 )
 from meshd.networks import networks
-from meshd.networks.grant_requests import GrantRequests
 from meshd.node import Received
 from meshd.node.core import RELEARNT, ROLLED_BACK
 from meshd.plan.publish import Publication
@@ -56,7 +54,9 @@ async def test_behind_nat_the_record_has_one_address_and_the_own_kernel_another(
     inside = bytes((10, 0, 0, 5))
     for _ in range(2):
         cluster.own_vtep(inside)
-        await cluster.part(OwnRecord).publish(msgspec.structs.replace(FACTS, vtep=bytes((203, 0, 113, 7))))
+        await cluster.features.hosts.own_record.publish(
+            msgspec.structs.replace(FACTS, vtep=bytes((203, 0, 113, 7)))
+        )
         assert cluster.store.get(Kind.HOST, ME).body.vtep == bytes((203, 0, 113, 7))
         assert cluster.view().hosts[ME].vtep == inside
         inside = bytes((10, 0, 0, 6))
@@ -75,7 +75,7 @@ async def test_a_firewall_setting_that_changed_is_applied_at_once_and_others_cos
 
 async def test_a_host_that_drains_already_tells_nobody_again(cluster):
     for draining in (False, True, True, False, False):
-        await cluster.part(OwnRecord).drain(draining)
+        await cluster.features.hosts.own_record.drain(draining)
         assert cluster.draining == draining
     assert [event["kind"] for event in cluster.events.kept()] == ["host-drained", "host-undrained"]
 
@@ -86,7 +86,7 @@ async def test_a_host_whose_state_was_rolled_back_gives_nothing_until_it_has_lea
     cluster.on_event(ROLLED_BACK("lost"))
     cluster.on_event(RELEARNT("learnt"))
     assert cluster.allocation_stopped == ""
-    assert health(cluster) == []
+    assert health(cluster, cluster.features.hosts.mtu_watch) == []
     cluster.on_event(ROLLED_BACK("lost"))
     assert cluster.allocation_stopped == "lost", "a second time is no less than the first"
 
@@ -98,7 +98,7 @@ async def test_what_a_newer_host_says_is_kept_and_followed_by_nothing(cluster):
     cluster.gossip.pump()
     assert cluster.store.get(31, ME) == odd
     assert [dict(view) for view in (cluster.networks, cluster.hosts, cluster.attachments)] == views
-    assert health(cluster) == []
+    assert health(cluster, cluster.features.hosts.mtu_watch) == []
     await cluster.disk.flush()
     cluster.journal.close()
     assert odd in cluster.journal.load()
@@ -133,7 +133,7 @@ async def test_a_peers_network_of_which_nothing_can_be_made_is_kept_and_followed
     assert networks.of_endpoints(cluster, "odd") == id_, "they can be listed, and detached"
     with pytest.raises(Conflict, match="network odd already exists"):
         await networks.create_network(cluster, NetworkRequest("odd", "bridge"))
-    (line,) = health(cluster)
+    (line,) = health(cluster, cluster.features.hosts.mtu_watch)
     assert "8 addresses of network" in line
 
 
@@ -155,7 +155,7 @@ async def test_a_network_that_comes_with_its_grant_is_told_of_once_as_created(cl
 async def test_a_clone_gives_nothing_whatever_it_learns_and_is_told_how_to_become_a_host_of_its_own(cluster):
     twin = MemberFacts("h", Address("192.0.2.2", 1).packed, 7947, b"t" * 16)
     cluster.on_event(Cloned(twin.session, twin))
-    (copied,) = health(cluster)
+    (copied,) = health(cluster, cluster.features.hosts.mtu_watch)
     assert "runs at 192.0.2.2: " in copied
     assert "systemctl stop meshd; rm -r /var/lib/meshd /run/meshd/state; systemctl start meshd" in copied
     cluster.on_event(ROLLED_BACK("lost"))
@@ -172,15 +172,15 @@ async def test_a_host_goes_on_once_its_twin_is_silent_and_it_has_learnt_what_tha
         cluster.node.take_fetched(item, PEER, cluster.now())
         cluster.gossip.pump()
         time[0] += CLONE_QUIET_S / 2
-        cluster.part(OwnRecord).check_clone()
+        cluster.features.hosts.own_record.check_clone()
         assert "runs at 192.0.2.2" in cluster.allocation_stopped
     time[0] += CLONE_QUIET_S
-    cluster.part(OwnRecord).check_clone()
+    cluster.features.hosts.own_record.check_clone()
     assert "does not know yet which addresses it gave away" in cluster.allocation_stopped
     assert cluster.alarms.state_in_doubt
     cluster.on_event(RELEARNT("learnt"))
     assert cluster.allocation_stopped == ""
-    assert health(cluster) == []
+    assert health(cluster, cluster.features.hosts.mtu_watch) == []
 
 
 async def test_a_copy_ends_when_the_host_that_was_here_first_answers_and_begins_anew(tmp_path):
@@ -195,14 +195,14 @@ async def test_a_copy_ends_when_the_host_that_was_here_first_answers_and_begins_
 async def test_only_the_host_that_was_asked_answers_and_a_second_answer_is_nothing(cluster):
     async def peers():
         await trio.sleep(0.01)
-        (request,) = cluster.part(GrantRequests)._open
+        (request,) = cluster.features.networks.grant_requests._open
         for peer, why in ((OTHER, "no such"), (PEER, "busy"), (PEER, "busy again")):
             cluster.on_event(Received(peer, BlockAnswer(request, (), why)))
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(peers)
         with pytest.raises(Unavailable, match=r"refuses to transfer addresses: busy$"):
-            await cluster.part(GrantRequests).block(PEER, b"n" * 16, 1)
+            await cluster.features.networks.grant_requests.block(PEER, b"n" * 16, 1)
 
 
 async def test_a_disk_that_refuses_does_not_end_the_daemon_when_a_peer_holds_newer_facts(
@@ -217,7 +217,7 @@ async def test_a_disk_that_refuses_does_not_end_the_daemon_when_a_peer_holds_new
         cluster.node._take(newer, PEER, cluster.now())
         cluster.gossip.pump()
         await trio.sleep(1)
-    await cluster.part(OwnRecord).publish(FACTS)
+    await cluster.features.hosts.own_record.publish(FACTS)
     held = cluster.store.get(Kind.HOST, ME)
     assert held.version > newer.version
     assert held.version.writer == ME
@@ -228,9 +228,9 @@ async def test_what_a_newer_version_said_of_this_host_stays_when_this_one_is_put
     newer = msgspec.structs.replace(FACTS, rest=("a field of the next version",))
     version = before.version._replace(counter=before.version.counter + 1)
     await cluster.commit([Item(Kind.HOST, ME, version, newer)])
-    await cluster.part(OwnRecord).publish(FACTS)
+    await cluster.features.hosts.own_record.publish(FACTS)
     assert cluster.store.get(Kind.HOST, ME).version == version, "nothing new to tell"
-    await cluster.part(OwnRecord).publish(msgspec.structs.replace(FACTS, underlay_mtu=9000))
+    await cluster.features.hosts.own_record.publish(msgspec.structs.replace(FACTS, underlay_mtu=9000))
     assert cluster.store.get(Kind.HOST, ME).body == msgspec.structs.replace(newer, underlay_mtu=9000)
 
 
@@ -249,10 +249,10 @@ async def test_two_clones_do_not_contradict_each_other_for_ever(cluster):
     cluster.node.swim._own.clone_heard_at = cluster.now()
     last = twin(9)
     await trio.sleep(0.1)
-    await cluster.part(OwnRecord).uphold()
+    await cluster.features.hosts.own_record.uphold()
     assert cluster.store.get(Kind.HOST, ME) == last
     cluster.node.swim._own.clone_heard_at -= CLONE_SILENT_S
-    await cluster.part(OwnRecord).uphold()
+    await cluster.features.hosts.own_record.uphold()
     assert cluster.store.get(Kind.HOST, ME).body == FACTS, "the other has stopped"
 
 
@@ -317,8 +317,8 @@ async def test_what_a_rolled_back_host_attached_before_it_heard_of_its_floor_liv
     if known:
         cluster.node._take(later, PEER, cluster.now())
         cluster.gossip.pump()
-    await cluster.part(Voided).revive()
-    assert not cluster.part(Voided).records
+    await cluster.features.endpoints.voided.revive()
+    assert not cluster.features.endpoints.voided.records
     assert cluster.endpoints[written.id] == written.body
     stored = cluster.store.get(Kind.ENDPOINT, written.id)
     assert (stored.version[:2], stored.seq, stored.body) == (later.version[:2], later.seq, later.body)
@@ -329,8 +329,8 @@ async def test_what_was_detached_before_a_rolled_back_host_had_learnt_its_floor_
 ):
     written = await attached_below_the_floor(cluster)
     await cluster.commit([], [Key(Kind.ATTACHMENT, written.id)])
-    await cluster.part(Voided).revive()
-    assert not cluster.part(Voided).records
+    await cluster.features.endpoints.voided.revive()
+    assert not cluster.features.endpoints.voided.records
     assert 5 not in cluster.usage.of(written.body.network).holders
 
 
@@ -391,7 +391,7 @@ async def test_a_leave_releases_what_was_being_attached_when_it_began(cluster, m
     async with trio.open_nursery() as nursery:
         nursery.start_soon(slowly)
         await trio.testing.wait_all_tasks_blocked()
-        assert (await leave.leave(cluster)).handed_on == []
+        assert (await leave.leave(cluster, cluster.features.endpoints.ctx)).handed_on == []
     assert released == [b"e" * 16, late]
 
 
@@ -400,7 +400,7 @@ async def test_a_leave_gives_up_on_an_attach_that_does_not_end_with_nothing_rele
         cluster.locks.attaching(b"n" * 16, "blue", b"l" * 16),
         pytest.raises(Unavailable, match="nothing was released"),
     ):
-        await leave.leave(cluster)
+        await leave.leave(cluster, cluster.features.endpoints.ctx)
     assert cluster.allocation_stopped == ""
 
 
@@ -411,5 +411,5 @@ async def test_a_leave_that_fails_leaves_a_host_that_works(cluster, monkeypatch)
     cluster.attachments[b"e" * 16] = Attachment("boot", 7, "", "eth0", "mh1", "mp1")
     monkeypatch.setattr(leave, "detach_all", refuse)
     with pytest.raises(Unavailable):
-        await leave.leave(cluster)
+        await leave.leave(cluster, cluster.features.endpoints.ctx)
     assert cluster.allocation_stopped == ""

@@ -6,11 +6,6 @@ import trio.testing
 from msgspec.structs import replace
 
 from meshd.config import TOMBSTONES_MIN, parse
-from meshd.dns.records import StaticNames
-from meshd.dns.server import Resolver
-from meshd.endpoints.voided import Voided
-from meshd.hosts.expiry import Expiry
-from meshd.hosts.own_record import OwnRecord
 from meshd.messages import Done, Nack
 from meshd.model import (
     Attachment,
@@ -100,7 +95,9 @@ async def test_the_kernel_follows_only_those_facts_of_a_host_that_it_holds(clust
 async def test_a_subnet_is_added_once_all_its_grants_have_come(cluster, told, root_last):
     (creator,) = World().hosts
     await create_network(creator, NetworkRequest("blue", subnets=("10.1.0.0/24",)))
-    await update_network(creator, "blue", NetworkUpdate(add_subnets=("10.2.0.0/24",)))
+    await update_network(
+        creator, creator.features.networks.grant_requests, "blue", NetworkUpdate(add_subnets=("10.2.0.0/24",))
+    )
     (network,) = creator.store.all(Kind.NETWORK)
     hear(
         cluster,
@@ -133,7 +130,7 @@ async def test_a_forgotten_host_leaves_the_kernel_for_good_and_its_name_to_its_n
 async def test_a_host_that_is_forgotten_keeps_its_own_facts(cluster, told):
     hear(cluster, record(Kind.FORGOTTEN, ME, Forgotten("h", "p")))
     assert cluster.hosts == {ME: FACTS}
-    await cluster.part(OwnRecord).drain(True)
+    await cluster.features.hosts.own_record.drain(True)
     assert cluster.draining
 
 
@@ -141,11 +138,11 @@ async def test_rows_of_a_host_go_after_hours_of_failure_unless_this_one_is_alone
     hear(cluster, member(PEER, Rank.FAILED), member(ID, Rank.LEFT), member(OTHER))
     mock_clock.jump(3599)
     cluster.use(parse("[gossip]\nfailed_rows_age_h = 1", "f"))
-    cluster.part(Expiry).check()
-    assert (cluster.part(Expiry).failed_since, cluster.view().aged, told) == ({PEER: 0.0}, set(), [])
+    cluster.features.hosts.expiry.check()
+    assert (cluster.features.hosts.expiry.failed_since, cluster.view().aged, told) == ({PEER: 0.0}, set(), [])
     mock_clock.jump(1)
     for _ in range(2):
-        cluster.part(Expiry).check()
+        cluster.features.hosts.expiry.check()
     assert (cluster.view().aged, told.take()) == ({PEER}, [EVERYTHING])
     hear(cluster, member(OTHER, Rank.FAILED))
     assert (cluster.view().aged, told) == (set(), [EVERYTHING])
@@ -197,15 +194,23 @@ async def test_features_hear_of_a_key_that_is_dropped_and_the_endpoint_keeps_its
     await cluster.commit([plugged, record(Kind.LOCAL_ENDPOINT, ID, endpoint(5, ME))])
     await cluster.commit([record(Kind.LOCAL_ENDPOINT, ID, replace(endpoint(5, ME), name="new"), 1)])
     steps = Steps(monkeypatch)
-    steps.skip("names", cluster.part(Resolver), "forget")
+    steps.skip("names", cluster.features.dns.resolver, "forget")
     await cluster.commit([], [plugged.key])
-    assert (steps, cluster.usage.of(NET).holders[5], cluster.part(Voided).records) == (["names"], (ID,), {})
+    assert (steps, cluster.usage.of(NET).holders[5], cluster.features.endpoints.voided.records) == (
+        ["names"],
+        (ID,),
+        {},
+    )
 
 
 async def test_another_hosts_endpoint_that_its_floor_makes_void_is_not_kept(cluster, told):
     hear(cluster, record(Kind.ENDPOINT, ID, endpoint(5), origin=PEER, seq=1))
     hear(cluster, record(Kind.HOST, PEER, replace(FACTS, floor=1)))
-    assert (cluster.part(Voided).records, ID in cluster.endpoints, 5 in cluster.usage.of(NET).holders) == (
+    assert (
+        cluster.features.endpoints.voided.records,
+        ID in cluster.endpoints,
+        5 in cluster.usage.of(NET).holders,
+    ) == (
         {},
         False,
         False,
@@ -229,7 +234,7 @@ async def test_tombstones_go_in_two_steps_whose_numbers_no_attach_gets_meanwhile
 
 async def test_a_hosts_record_overrules_an_equal_one_that_another_wrote(cluster, told):
     hear(cluster, Item(Kind.HOST, ME, Version(7, 2**60, OTHER), FACTS))
-    await cluster.part(OwnRecord).uphold()
+    await cluster.features.hosts.own_record.uphold()
     assert cluster.store.get(Kind.HOST, ME).version == (7, 2**60 + 1, ME)
 
 
@@ -241,12 +246,12 @@ async def test_a_host_defends_its_record_only_when_a_peer_sends_another_version(
         hear(cluster, item)
     else:
         await cluster.commit([item])
-    assert (cluster.part(OwnRecord).uphold in started) == (host == ME and from_peer)
+    assert (cluster.features.hosts.own_record.uphold in started) == (host == ME and from_peer)
 
 
 async def test_an_operator_is_obeyed_at_once_and_named_in_the_hosts_record(cluster):
-    await cluster.part(OwnRecord).drain(True)
-    await cluster.part(OwnRecord).trust(b"o" * 32, (b"f" * 32,))
+    await cluster.features.hosts.own_record.drain(True)
+    await cluster.features.hosts.own_record.trust(b"o" * 32, (b"f" * 32,))
     assert cluster.hosts[ME] == replace(
         FACTS, operator=b"o" * 32, former_operators=(b"f" * 32,), draining=True
     )
@@ -290,12 +295,15 @@ async def test_all_endpoints_here_that_the_own_floor_made_void_are_written_anew(
     hear(
         cluster, Item(Kind.HOST, ME, Version(500, 0, ME), raised := replace(FACTS, floor=500, rest=("new",)))
     )
-    await cluster.part(Voided).revive()
-    assert (sorted(item.seq for item in cluster.store.all(Kind.ENDPOINT)), cluster.part(Voided).records) == (
+    await cluster.features.endpoints.voided.revive()
+    assert (
+        sorted(item.seq for item in cluster.store.all(Kind.ENDPOINT)),
+        cluster.features.endpoints.voided.records,
+    ) == (
         [501, 502],
         {},
     )
-    await cluster.part(OwnRecord).uphold()
+    await cluster.features.hosts.own_record.uphold()
     assert cluster.hosts[ME] == raised
 
 
@@ -304,7 +312,7 @@ async def test_each_host_whose_rows_age_is_told_of_once(cluster, told, mock_cloc
     for failed in ((RED, ID, PEER, b"a" * 16, b"z" * 16), (NET,)):
         hear(cluster, *(member(host, Rank.FAILED) for host in failed))
         mock_clock.jump(72 * 3600)
-        cluster.part(Expiry).check()
+        cluster.features.hosts.expiry.check()
     aged = [event["id"] for event in events(cluster) if event["kind"] == "rows-aged"]
     assert aged == [host.hex() for host in (b"a" * 16, ID, PEER, RED, b"z" * 16, NET)]
 
@@ -318,6 +326,6 @@ async def test_a_name_has_the_addresses_of_all_its_records_and_goes_with_the_las
     ips = (b"1111", b"2222", b"3333")
     hear(cluster, *(record(Kind.RECORD, ip * 4, DnsRecord("db", ip)) for ip in ips))
     for gone, ip in enumerate(ips):
-        assert cluster.part(StaticNames) == {"db": ips[gone:]}
+        assert cluster.features.dns.static_names == {"db": ips[gone:]}
         hear(cluster, record(Kind.RECORD, ip * 4, DnsRecord("db", ip), 1, dead=True))
-    assert cluster.part(StaticNames) == {}
+    assert cluster.features.dns.static_names == {}

@@ -5,7 +5,7 @@ from itertools import pairwise
 import trio
 
 from meshd.networks.networks import create_network
-from meshd.runtime.clusterlock import LEASE_S, WAIT_S, ClusterLock
+from meshd.runtime.clusterlock import LEASE_S, WAIT_S
 from meshd.state.networks.request import NetworkRequest
 from tests.support.world import World
 
@@ -16,7 +16,7 @@ def by_id(world):
 
 
 async def hold(host, seconds, spans, name="apply", wait_s=1000):
-    async with host.part(ClusterLock).held(name, wait_s):
+    async with host.features.networks.cluster_lock.held(name, wait_s):
         began = trio.current_time()
         await trio.sleep(seconds)
         spans.append((began, trio.current_time()))
@@ -41,14 +41,17 @@ async def test_different_names_do_not_wait_for_each_other(autojump_clock):
 
 async def test_the_lock_of_a_host_that_has_died_expires(autojump_clock):
     _, dead, other = by_id(World(3))  # without a nursery, nothing renews the lock
-    async with dead.part(ClusterLock).held("apply"), other.part(ClusterLock).held("apply", 1000):
+    async with (
+        dead.features.networks.cluster_lock.held("apply"),
+        other.features.networks.cluster_lock.held("apply", 1000),
+    ):
         assert LEASE_S <= trio.current_time() < WAIT_S
 
 
 async def test_a_command_proceeds_if_the_wait_is_too_long_or_the_arbiter_is_silent(autojump_clock):
     arbiter, other = by_id(World(2))
     spans = []
-    async with arbiter.part(ClusterLock).held("apply"):
+    async with arbiter.features.networks.cluster_lock.held("apply"):
         await hold(other, 0, spans, wait_s=2)
         other.streams.silent.add(arbiter.me)
         await hold(other, 0, spans)
@@ -58,10 +61,10 @@ async def test_a_command_proceeds_if_the_wait_is_too_long_or_the_arbiter_is_sile
 async def test_the_next_holder_has_the_records_of_the_previous_one(autojump_clock):
     world = World(3)
     _, first, second = by_id(world)
-    async with first.part(ClusterLock).held("network blue"):
+    async with first.features.networks.cluster_lock.held("network blue"):
         world.gossip = False
         blue = await create_network(first, NetworkRequest("blue"))
         world.gossip = True
     assert blue.id not in second.networks
-    async with second.part(ClusterLock).held("network blue"):
+    async with second.features.networks.cluster_lock.held("network blue"):
         assert blue.id in second.networks

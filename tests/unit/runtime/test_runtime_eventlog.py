@@ -45,16 +45,16 @@ def known(cluster, *endpoints):
 
 async def test_a_repair_counts_each_object_once_and_names_the_first_few(cluster):
     several = [DelLink(f"mo{number}") for number in range(REPAIRS_NAMED_MAX + 2)]
-    cluster.part(EventLog).repaired(op.named for op in [*several, several[0]])
+    cluster.features.events.event_log.repaired(op.named for op in [*several, several[0]])
     (event,) = events(cluster)
     assert (event["kind"], event["count"]) == ("kernel-repaired", len(several))
     assert len(event["objects"]) == REPAIRS_NAMED_MAX
-    assert cluster.part(EventLog).repairs == {several[0].named[0]: len(several)}
+    assert cluster.features.events.event_log.repairs == {several[0].named[0]: len(several)}
 
 
 async def test_a_fight_over_the_kernel_is_an_alarm_until_it_is_over(cluster):
     log, objects = (
-        cluster.part(EventLog),
+        cluster.features.events.event_log,
         {DelLink(f"mo{number}").named for number in range(REPAIRS_NAMED_MAX + 2)},
     )
     log.report_flapping(objects)
@@ -74,14 +74,14 @@ async def test_a_host_that_fails_or_comes_back_takes_its_endpoints_along_and_a_n
         (MemberDegraded(PEER, degraded=True), ["member-degraded"]),
     ):
         before = len(events(cluster))
-        cluster.part(EventLog).membership(event)
+        cluster.features.events.event_log.membership(event)
         assert [each["kind"] for each in events(cluster)[before:]] == told
     assert {event["name"] for event in events(cluster) if event["kind"] == "endpoint-stale"} == {"e1", "e2"}
 
 
 async def test_of_very_many_endpoints_a_few_are_named_and_the_rest_counted(cluster):
     known(cluster, *map(endpoint, range(1, STALE_EVENTS_MAX + 4)))
-    cluster.part(EventLog).membership(MemberFailed(PEER, ABOUT, 1, "suspect"))
+    cluster.features.events.event_log.membership(MemberFailed(PEER, ABOUT, 1, "suspect"))
     told = events(cluster, "member-failed")
     assert len(told) == STALE_EVENTS_MAX + 1
     assert told[-1] == {"kind": "endpoint-stale", "host": "p", "host_id": PEER.hex(), "more": 3}

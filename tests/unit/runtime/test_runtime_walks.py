@@ -76,13 +76,13 @@ class CountedClaims(Counting, Claims):
 async def housekeeping(host, network):
     lost(host)
     await finish_removals(host)
-    await hostaccess.keep_all(host)
+    await hostaccess.keep_all(host.features.endpoints.ctx)
     limits.neighbours_needed(host)
 
 
 async def attaching(host, network):
     limits.check_ports(host, network.id, "blue", "overlay")
-    with publish.reserved(host, (), b"e" * 16):
+    with publish.reserved(host, host.features.services.served, (), b"e" * 16):
         pass
     await on_endpoint_gone(host, network.id)
 
@@ -90,16 +90,20 @@ async def attaching(host, network):
 async def showing(host, network):
     network_views.all_networks(host)
     network_views.named_network(host, "blue")
-    status_of(host)
+    status_of(
+        host, host.features.hosts.mtu_watch, host.features.hosts.offload, host.features.services.service_table
+    )
 
 
 async def listing_a_namespace(host, network):
-    await views.endpoints(host, views.EndpointFilter(netns_cookie=7, boot_id=BOOT))
+    await views.endpoints(
+        host, host.features.dns.resolver, views.EndpointFilter(netns_cookie=7, boot_id=BOOT)
+    )
 
 
 async def listing_a_small_network(host, network):
     small = networks.resolve(host, "green")
-    await views.endpoints(host, views.EndpointFilter(network=small.id))
+    await views.endpoints(host, host.features.dns.resolver, views.EndpointFilter(network=small.id))
 
 
 async def visits(ask, away):
@@ -115,7 +119,7 @@ async def visits(ask, away):
     for number in range(away):
         id_ = number.to_bytes(16, "big")
         host.endpoints[id_] = Endpoint(network.id, AWAY, f"e{number}", 4096 + number, (), bytes(6), "eth0")
-    await hostaccess.keep_all(host)
+    await hostaccess.keep_all(host.features.endpoints.ctx)
     host.endpoints.visited = 0
     await ask(host, network)
     return host.endpoints.visited
@@ -164,9 +168,9 @@ async def visits_of_one(driver, others, host_access=False, **more):
                 mapping.visited = 0
             if step == "attach":
                 made = await attach(host, AttachRequest("blue", Netns(7, BOOT), **more))
-                views.EndpointView(host).attached(made)
+                views.EndpointView(host, host.features.dns.resolver).attached(made)
             else:
-                await detach(host, made.id)
+                await detach(host.features.endpoints.ctx, made.id)
             costs.append([mapping.visited for mapping in counted])
     return costs
 
@@ -194,11 +198,11 @@ async def visits_of_a_new_network(others, request):
     (host,) = World().hosts
     host.networks, host.claims = CountedCatalog(), CountedClaims()
     for number in range(others):
-        await ensure_network(host, NetworkRequest(f"net{number}"))
+        await ensure_network(host, host.features.networks.cluster_lock, NetworkRequest(f"net{number}"))
     host.networks.visited = host.claims.visited = 0
     with pytest.MonkeyPatch.context() as without:
         without.setattr(host.store, "live", None)
-        made, _ = await ensure_network(host, request)
+        made, _ = await ensure_network(host, host.features.networks.cluster_lock, request)
         network_views.network(host, made)
         network_views.named_network(host, made.id.hex())
     return host.networks.visited, host.claims.visited
@@ -218,7 +222,7 @@ async def test_who_had_an_address_is_found_without_a_look_at_every_record(monkey
     (host,) = World().hosts
     await networks.create_network(host, NetworkRequest("blue", "overlay", ("10.1.0.0/16",)))
     first = await attach(host, AttachRequest("blue", Netns(7, BOOT), ips=("10.1.0.9",)))
-    await detach(host, first.id)
+    await detach(host.features.endpoints.ctx, first.id)
     monkeypatch.setattr(host.store, "all", None)
     again = await attach(host, AttachRequest("blue", Netns(8, BOOT), ips=("10.1.0.9",)))
     assert (again.id, again.endpoint.mac) == (first.id, first.endpoint.mac)
@@ -239,7 +243,7 @@ async def test_a_long_list_is_in_order_and_gives_the_loop_its_turn(nursery):
         host.endpoints[id_] = Endpoint(network, AWAY, f"e{number % 9}", number, (), bytes(6), "eth0")
     nursery.start_soon(other)
     await trio.lowlevel.checkpoint()  # from now on it counts
-    listed = json.loads(await views.endpoints(host, views.EndpointFilter()))
+    listed = json.loads(await views.endpoints(host, host.features.dns.resolver, views.EndpointFilter()))
     assert turns >= 1000 // LISTED_AT_ONCE
     assert len(listed) == 1000
     assert listed == sorted(listed, key=lambda each: (each["network"], each["name"], each["id"]))

@@ -22,6 +22,7 @@ from tests.fake_kernel import FakeKernel
 from tests.plan_world import blue_on_two_hosts
 from tests.support.kernel import NoTunnels
 from tests.support.reports import reporting
+from tests.support.world import World
 
 PERIOD_S = 30.0
 UNIT = Path(__file__).parents[3] / "systemd" / "meshd.service"
@@ -149,7 +150,9 @@ async def test_the_api_loop_goes_round_without_clients_and_ends_at_once(tmp_path
 
 async def test_dockers_loop_goes_round_while_there_is_no_docker(tmp_path, mock_clock, nursery):
     loop = Loop(every_s=5.0)
-    plugin = DockerServer(None, str(tmp_path / "none" / "meshd.sock"), [], print, loop)
+    plugin = DockerServer(
+        World().hosts[0].features.docker.ctx, str(tmp_path / "none" / "meshd.sock"), [], print, loop
+    )
     await nursery.start(plugin.run)
     assert await rounds(loop, 3, mock_clock) == 3
     await plugin.stop()

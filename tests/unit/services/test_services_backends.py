@@ -17,11 +17,9 @@ from meshd.endpoints.detach import detach
 from meshd.errors import Conflict, Unavailable
 from meshd.model import Rank, text_ip
 from meshd.services import checker, drain, manage, probe
-from meshd.services.checker import Checker
 from meshd.services.dnsnames import DnsNames
-from meshd.services.monitor import NO_BACKENDS, Monitor
+from meshd.services.monitor import NO_BACKENDS
 from meshd.services.spec import ServiceRequest, ServiceUpdate
-from meshd.services.table import ServiceTable
 from meshd.state.names import Names
 from meshd.state.readiness import Reach
 from tests.support.attaching import ask, made
@@ -57,7 +55,7 @@ class Site:
 
     def states(self):
         """Return the states of web1 and web2, as the first host sees them."""
-        backends = self.one.part(ServiceTable).backends(self.service)
+        backends = self.one.features.services.service_table.backends(self.service)
         return [each.state for each in sorted(backends, key=lambda each: each.endpoint.name)]
 
     def events(self, prefix):
@@ -73,10 +71,10 @@ async def running(monkeypatch, check="tcp"):
     site.web2 = await attach(site.two, ask(name="web2", labels={"app": "web"}))
     async with trio.open_nursery() as nursery:
         for host in site.world.hosts:
-            nursery.start_soon(host.part(Checker).run)
-            nursery.start_soon(host.part(Monitor).run)
+            nursery.start_soon(host.features.services.checker.run)
+            nursery.start_soon(host.features.services.monitor.run)
         request = ServiceRequest("blue", "web", ("80:8000",), ("app=web",), check=check)
-        site.service = (await manage.create(site.one, request)).id
+        site.service = (await manage.create(site.one.features.services.ctx, request)).id
         await trio.sleep(2.5)
         yield site
         nursery.cancel_scope.cancel()
@@ -166,10 +164,10 @@ async def test_checks_stop_and_results_are_dropped_when_no_service_needs_them(
         site.fails(site.web2)
         await trio.sleep(3)
         if how == "removed":
-            await manage.remove(site.one, "web")
+            await manage.remove(site.one.features.services.ctx, "web")
         else:
             change = ServiceUpdate(check="") if how == "no check" else ServiceUpdate(selector=("app=db",))
-            await manage.update(site.one, "web", change)
+            await manage.update(site.one.features.services.ctx, "web", change)
         await trio.sleep(1)
         site.probes.clear()
         await trio.sleep(5)
@@ -181,8 +179,8 @@ async def test_a_changed_check_takes_effect_without_a_gap_and_a_detached_backend
     autojump_clock, monkeypatch
 ):
     async with running(monkeypatch) as site:
-        await detach(site.one, site.web1.id)
-        await manage.update(site.one, "web", ServiceUpdate(check="http:9000:/ready"))
+        await detach(site.one.features.endpoints.ctx, site.web1.id)
+        await manage.update(site.one.features.services.ctx, "web", ServiceUpdate(check="http:9000:/ready"))
         assert site.states() == ["ready"]
         site.probes.clear()
         await trio.sleep(3)
@@ -201,10 +199,22 @@ async def test_the_rate_of_checks_is_bounded(autojump_clock, monkeypatch):
 
 async def test_any_host_drains_and_undrains_a_backend(autojump_clock, monkeypatch):
     async with running(monkeypatch) as site:
-        found = await drain.set_draining(site.one, site.web2.id, draining=True)
+        found = await drain.set_draining(
+            site.one,
+            site.one.features.endpoints.propagation,
+            site.one.features.services.data_plane,
+            site.web2.id,
+            draining=True,
+        )
         assert (found.name, found.host, site.states()) == ("web2", "host2", ["ready", "draining"])
         await amend.update(site.two, site.web2.id, lambda endpoint: replace(endpoint, health="stopping"))
-        await drain.set_draining(site.one, site.web2.id, draining=False)
+        await drain.set_draining(
+            site.one,
+            site.one.features.endpoints.propagation,
+            site.one.features.services.data_plane,
+            site.web2.id,
+            draining=False,
+        )
         assert site.states() == ["ready", "ready"]
         assert site.events("endpoint-readiness") == ["endpoint-readiness"] * 2
 
@@ -213,10 +223,22 @@ async def test_draining_fails_if_the_backends_host_is_down_or_too_old(autojump_c
     async with running(monkeypatch) as site:
         site.one.streams.silent.add(site.two.me)
         with pytest.raises(Unavailable, match="host host2 does not answer"):
-            await drain.set_draining(site.one, site.web2.id, draining=True)
+            await drain.set_draining(
+                site.one,
+                site.one.features.endpoints.propagation,
+                site.one.features.services.data_plane,
+                site.web2.id,
+                draining=True,
+            )
         site.one.knows(site.two.me, Rank.ALIVE, replace(site.one.members[site.two.me].facts, features=()))
         with pytest.raises(Conflict, match="cannot drain web2: host2 runs a version"):
-            await drain.set_draining(site.one, site.web2.id, draining=True)
+            await drain.set_draining(
+                site.one,
+                site.one.features.endpoints.propagation,
+                site.one.features.services.data_plane,
+                site.web2.id,
+                draining=True,
+            )
         assert site.states() == ["ready", "ready"]
 
 
@@ -227,15 +249,17 @@ async def test_a_service_without_a_ready_backend_is_reported_until_one_is_back(a
         site.world.down.add(site.two.me)
         await trio.sleep(3)
         assert "service blue/web has no ready backend" in site.one.alarms[NO_BACKENDS.code]
-        counts = {state: count for (*_, state), count in site.one.part(Monitor).backends().items()}
+        counts = {
+            state: count for (*_, state), count in site.one.features.services.monitor.backends().items()
+        }
         assert counts == {"ready": 0, "unhealthy": 1, "failed": 1}
         site.world.down.clear()
         await trio.sleep(1)
         assert not site.one.alarms.is_active(NO_BACKENDS)
-        await manage.remove(site.two, "web")
+        await manage.remove(site.two.features.services.ctx, "web")
         await trio.sleep(1)
         assert site.events("service-")[-3:] == ["service-down", "service-up", "service-removed"]
-        assert site.one.part(Monitor).backends() == {}
+        assert site.one.features.services.monitor.backends() == {}
 
 
 async def test_dns_gives_the_services_address_and_on_request_its_backends(autojump_clock, monkeypatch):
@@ -243,9 +267,20 @@ async def test_dns_gives_the_services_address_and_on_request_its_backends(autoju
         host, names = site.one, Names()
         namesake = await attach(host, ask(cookie=8, name="web"))
         names.put(namesake.id, None, namesake.endpoint)
-        zone = Zone(names, host.endpoints, host.networks, {}, Reach(), DnsNames(host.part(ServiceTable)))
-        client, (address,) = Client((site.network.id,)), host.part(ServiceTable)[site.service].ips
-        await drain.set_draining(host, site.web1.id, draining=True)
+        zone = Zone(
+            names, host.endpoints, host.networks, {}, Reach(), DnsNames(host.features.services.service_table)
+        )
+        client, (address,) = (
+            Client((site.network.id,)),
+            host.features.services.service_table[site.service].ips,
+        )
+        await drain.set_draining(
+            host,
+            host.features.endpoints.propagation,
+            host.features.services.data_plane,
+            site.web1.id,
+            draining=True,
+        )
         for suffix in ("", ".blue", ".blue.mesh.internal"):
             for name, ip in (("web", address), ("all.web", site.web2.endpoint.ips[0])):
                 answer = zone.answer(name + suffix, message.A, client)
@@ -262,7 +297,9 @@ async def test_trace_shows_the_port_mapping_if_a_backend_refuses(autojump_clock,
     monkeypatch.setattr(traced.trace, "trace", refused)
     async with running(monkeypatch) as site:
         await attach(site.one, ask(cookie=8, name="client"))
-        await manage.update(site.one, "web", ServiceUpdate(ports=("80:8000", "80:53/udp")))
+        await manage.update(
+            site.one.features.services.ctx, "web", ServiceUpdate(ports=("80:8000", "80:53/udp"))
+        )
         found = await traced.diagnose(site.one, TraceRequest("client", "web", reply=Reply("refused")))
         assert found.verdict == "service web forwards port 80 to port 8000, but nothing listens on port 8000"
         assert "update blue/web --port 80:PORT/tcp --port 80:53/udp; otherwise start it" in found.remedy
@@ -292,10 +329,16 @@ async def test_trace_lists_the_backends_and_why_each_is_out(autojump_clock, monk
         assert (
             "no TCP port 81" in (await traced.diagnose(site.one, TraceRequest("client", "web", 81))).verdict
         )
-        await drain.set_draining(site.one, site.web1.id, draining=True)
+        await drain.set_draining(
+            site.one,
+            site.one.features.endpoints.propagation,
+            site.one.features.services.data_plane,
+            site.web1.id,
+            draining=True,
+        )
         found = await traced.diagnose(site.one, TraceRequest("client", "blue/web"))
         assert (found.ok, found.verdict.partition(":")[0]) == (False, "no backend of service web is ready")
-        await manage.update(site.one, "web", ServiceUpdate(selector=("app=wbe",)))
+        await manage.update(site.one.features.services.ctx, "web", ServiceUpdate(selector=("app=wbe",)))
         found = await traced.diagnose(site.one, TraceRequest("client", "web"))
         assert "no endpoint on blue has the labels app=wbe, but web" in found.verdict
         assert "mistyped: meshctl service update blue/web --select app=web;" in found.remedy
@@ -320,7 +363,13 @@ async def test_trace_checks_only_the_port_of_a_backend_that_is_also_the_client(a
 
     monkeypatch.setattr(traced.trace, "from_own_host", own)
     async with running(monkeypatch) as site:
-        await drain.set_draining(site.two, site.web2.id, draining=True)
+        await drain.set_draining(
+            site.two,
+            site.two.features.endpoints.propagation,
+            site.two.features.services.data_plane,
+            site.web2.id,
+            draining=True,
+        )
         found = await traced.diagnose(site.one, TraceRequest("web1", "web", reply=Reply("refused")))
         assert found.verdict.endswith("to port 8000, but nothing listens")
 

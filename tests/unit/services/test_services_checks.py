@@ -9,10 +9,8 @@ from msgspec.structs import replace
 from meshd.errors import BadRequest, Conflict
 from meshd.model import Rank, text_ip
 from meshd.services import drain, health, labelspec, manage, probe
-from meshd.services.checker import Checker
-from meshd.services.monitor import LOST_BACKENDS, NO_BACKENDS, Monitor
+from meshd.services.monitor import LOST_BACKENDS, NO_BACKENDS
 from meshd.services.spec import ServiceRequest, ServiceUpdate
-from meshd.services.table import ServiceTable
 from meshd.services.trouble import LASTING_S, STEADY_S
 from meshd.services.verdict import SLOW_MAX_S
 from meshd.state import readiness
@@ -50,7 +48,9 @@ class Shop:
         return result(self.host.endpoints[self.backends[number].id], "shop", version)
 
     def active(self):
-        return sorted(b.endpoint.name for b in self.host.part(ServiceTable).backends(self.id) if b.active)
+        return sorted(
+            b.endpoint.name for b in self.host.features.services.service_table.backends(self.id) if b.active
+        )
 
     def alarms(self):
         return [
@@ -76,11 +76,11 @@ async def running(monkeypatch, count, check="tcp", **network):
         wanted = ask(cookie=10 + number, name=f"shop{number}", labels={"app": "shop"})
         shop.backends.append(await attach(shop.host, wanted))
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(shop.host.part(Checker).run)
+        nursery.start_soon(shop.host.features.services.checker.run)
         request = ServiceRequest("blue", "shop", ("80",), ("app=shop",), check=check)
-        shop.id = (await manage.create(shop.host, request)).id
+        shop.id = (await manage.create(shop.host.features.services.ctx, request)).id
         await trio.sleep(0.5)
-        nursery.start_soon(shop.host.part(Monitor).run)
+        nursery.start_soon(shop.host.features.services.monitor.run)
         yield shop
         nursery.cancel_scope.cancel()
 
@@ -123,7 +123,7 @@ async def test_dns_and_trace_treat_a_busy_backend_as_unhealthy(autojump_clock, m
     async with running(monkeypatch, 2) as shop:
         shop.set(0, HANGS)
         await trio.sleep(3)
-        host, table = shop.host, shop.host.part(ServiceTable)
+        host, table = shop.host, shop.host.features.services.service_table
         chosen = readiness.replicas(host.endpoints.values(), host.networks, readiness.Reach())
         assert [each.name for each in chosen] == ["shop1"]
         found = await health.failures(host, table[shop.id], table.backends(shop.id))
@@ -170,7 +170,13 @@ async def test_an_address_that_cannot_be_checked_follows_the_first(autojump_cloc
 
 async def test_lost_backends_are_reported_after_a_while_and_drained_ones_never(autojump_clock, monkeypatch):
     async with running(monkeypatch, 3) as shop:
-        await drain.set_draining(shop.host, shop.backends[2].id, draining=True)
+        await drain.set_draining(
+            shop.host,
+            shop.host.features.endpoints.propagation,
+            shop.host.features.services.data_plane,
+            shop.backends[2].id,
+            draining=True,
+        )
         shop.set(0, REFUSES)
         await trio.sleep(LASTING_S)
         assert shop.alarms() == []
@@ -216,10 +222,12 @@ async def test_a_check_that_an_earlier_version_cannot_run_waits_for_the_upgrade(
     await made(one)
     one.knows(two.me, Rank.ALIVE, replace(one.members[two.me].facts, features=("services", "health")))
     with pytest.raises(Conflict, match="host2 runs a version of meshd without checks"):
-        await manage.create(one, ServiceRequest("blue", "shop", ("80",), check=check))
-    await manage.create(one, ServiceRequest("blue", "shop", ("80",), check="tcp timeout=1s"))
+        await manage.create(one.features.services.ctx, ServiceRequest("blue", "shop", ("80",), check=check))
+    await manage.create(
+        one.features.services.ctx, ServiceRequest("blue", "shop", ("80",), check="tcp timeout=1s")
+    )
     with pytest.raises(Conflict, match="host2 runs a version of meshd without checks"):
-        await manage.update(one, "shop", ServiceUpdate(check=check))
+        await manage.update(one.features.services.ctx, "shop", ServiceUpdate(check=check))
 
 
 def test_a_label_has_the_checks_settings_as_words():

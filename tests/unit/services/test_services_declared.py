@@ -12,7 +12,6 @@ from msgspec.structs import replace
 from meshd.diagnose import backends
 from meshd.diagnose import services as diagnosis
 from meshd.dns import message
-from meshd.dns.server import Resolver
 from meshd.docker.describe import Describer
 from meshd.docker.engine import ContainerFacts
 from meshd.endpoints import amend
@@ -23,11 +22,10 @@ from meshd.policy.apply import document, survey
 from meshd.policy.apply.execute import execute
 from meshd.policy.apply.export import export
 from meshd.services import manage
-from meshd.services.declared import NOT_APPLIED, Declared
-from meshd.services.projects import SHARED_NAME, Projects
+from meshd.services.declared import NOT_APPLIED
+from meshd.services.projects import SHARED_NAME
 from meshd.services.records import Source
 from meshd.services.spec import ServiceRequest, ServiceUpdate
-from meshd.services.table import ServiceTable
 from meshd.state import compose
 from tests.support.attaching import ask, made
 from tests.support.world import World, attach
@@ -66,7 +64,7 @@ class Site:
         return id_
 
     async def down(self, id_):
-        await detach(self._hosts[id_], id_)
+        await detach(self._hosts[id_].features.endpoints.ctx, id_)
         await self.settle()
 
     async def recreate(self, id_, label, of="shop/web", **how):
@@ -75,23 +73,35 @@ class Site:
 
     async def settle(self):
         for host in self.world.hosts * 2:
-            await host.part(Declared).apply()
-            await host.part(Projects).review()
+            await host.features.services.declared.apply()
+            await host.features.services.projects.review()
 
     def service(self, name="web", host=None):
         return next(
-            (each for each in (host or self.three).part(ServiceTable).values() if each.name == name), None
+            (
+                each
+                for each in (host or self.three).features.services.service_table.values()
+                if each.name == name
+            ),
+            None,
         )
 
     def backends(self, name="web"):
-        return {each.id for each in self.three.part(ServiceTable).backends(manage.find(self.three, name))}
+        return {
+            each.id
+            for each in self.three.features.services.service_table.backends(
+                manage.find(self.three, self.three.features.services.service_table, name)
+            )
+        }
 
     def alarm(self, kind=NOT_APPLIED, host=None):
         return (host or self.three).alarms.get(kind.code, "")
 
     async def prune(self, text="[network.front]\n"):
-        plan = await survey.make_plan(self.three, document.parse("mesh.toml", text.encode()), prune=True)
-        await execute(self.three, plan)
+        plan = await survey.make_plan(
+            self.three.features.policy.apply_ctx, document.parse("mesh.toml", text.encode()), prune=True
+        )
+        await execute(self.three.features.policy.apply_ctx, plan)
         return plan.differences()
 
 
@@ -113,7 +123,7 @@ async def test_only_long_running_containers_that_declare_a_service_are_its_backe
     await site.settle()
     assert (site.backends(), site.backends("blog")) == (shop, {blog})
     assert not site.three.alarms
-    await manage.update(site.three, "web", ServiceUpdate(affinity=True))
+    await manage.update(site.three.features.services.ctx, "web", ServiceUpdate(affinity=True))
     assert site.backends() == shop
 
 
@@ -139,10 +149,12 @@ async def test_projects_that_share_a_compose_service_name_are_reported_until_a_s
     assert not site.alarm(SHARED_NAME)
     await site.up(site.two, "", "blog/db")
     assert "front/db" in site.alarm(SHARED_NAME)
-    await manage.create(site.one, ServiceRequest("front", "db", ("5432",)))
+    await manage.create(site.one.features.services.ctx, ServiceRequest("front", "db", ("5432",)))
     await site.settle()
     assert "front/db" in site.alarm(SHARED_NAME)
-    await manage.update(site.one, "db", ServiceUpdate(selector=(f"{compose.PROJECT}=shop",)))
+    await manage.update(
+        site.one.features.services.ctx, "db", ServiceUpdate(selector=(f"{compose.PROJECT}=shop",))
+    )
     await site.settle()
     assert not site.alarm(SHARED_NAME)
 
@@ -194,20 +206,22 @@ async def test_neither_side_of_a_partition_changes_the_service(site):
 
 async def test_a_service_that_was_changed_by_hand_follows_again_once_it_equals_the_label(site):
     web = await site.up(site.one, PUBLIC)
-    await manage.update(site.two, "web", ServiceUpdate(check="tcp"))
+    await manage.update(site.two.features.services.ctx, "web", ServiceUpdate(check="tcp"))
     web = await site.recreate(web, "80")
     assert (site.service().published, site.service().check) == (OPEN, "tcp")
     assert site.alarm().endswith(
         "by hand; to apply the label: meshctl service update front/web --no-publish --no-check"
     )
-    await manage.update(site.two, "web", ServiceUpdate(published=(), check=""))
+    await manage.update(site.two.features.services.ctx, "web", ServiceUpdate(published=(), check=""))
     await site.settle()
     await site.recreate(web, "81")
     assert (site.service().ports, site.alarm()) == (("81:81/tcp",), "")
 
 
 async def test_a_label_never_takes_over_a_service_that_was_created_by_hand(site):
-    await manage.create(site.one, ServiceRequest("front", "web", ("80",), published=OPEN))
+    await manage.create(
+        site.one.features.services.ctx, ServiceRequest("front", "web", ("80",), published=OPEN)
+    )
     web, other = await site.up(site.one, PUBLIC), await site.up(site.two, "")
     assert (site.backends(), site.alarm()) == ({web, other}, "")
     await site.recreate(web, "80")
@@ -217,7 +231,9 @@ async def test_a_label_never_takes_over_a_service_that_was_created_by_hand(site)
 
 async def earlier_service(site):
     """Create the service of the label PUBLIC as an earlier version does: without a source."""
-    await manage.create(site.one, ServiceRequest("front", "web", ("80",), published=OPEN), Source())
+    await manage.create(
+        site.one.features.services.ctx, ServiceRequest("front", "web", ("80",), published=OPEN), Source()
+    )
 
 
 async def test_a_service_of_an_earlier_version_is_adopted_if_it_equals_the_label(site):
@@ -297,17 +313,17 @@ async def test_two_services_can_swap_their_ports(site):
 
 async def test_a_removed_service_comes_back_only_while_a_container_declares_it(site):
     web = await site.up(site.one, PUBLIC)
-    await manage.remove(site.three, "web")
+    await manage.remove(site.three.features.services.ctx, "web")
     await site.settle()
     assert (site.service().published, site.backends()) == (OPEN, {web})
     newer = await site.up(site.two, "80 publish=9090:80")
-    await manage.remove(site.three, "web")
+    await manage.remove(site.three.features.services.ctx, "web")
     await site.settle()
     assert site.service().published == (), "while the labels disagree, neither port is opened"
     await site.down(web)
     assert site.service().published == ("9090:80/tcp",)
     await site.down(newer)
-    await manage.remove(site.three, "web")
+    await manage.remove(site.three.features.services.ctx, "web")
     await site.settle()
     assert site.service() is None
 
@@ -330,17 +346,17 @@ async def test_prune_spares_a_declared_service_of_the_built_in_network(site):
 
 async def test_export_leaves_a_service_to_its_label_unless_it_was_changed_by_hand(site):
     web = await site.up(site.one, PUBLIC)
-    saved = export(survey.present(site.three), {})
+    saved = export(survey.present(site.three.features.policy.apply_ctx), {})
     await site.recreate(web, "80")
     assert await site.prune(saved) == []
-    await manage.update(site.one, "web", ServiceUpdate(affinity=True))
-    assert "[network.front.service.web]" in export(survey.present(site.three), {})
+    await manage.update(site.one.features.services.ctx, "web", ServiceUpdate(affinity=True))
+    assert "[network.front.service.web]" in export(survey.present(site.three.features.policy.apply_ctx), {})
 
 
 async def names_for(site, *projects):
     """Start a caller for each project, and return a function that resolves and traces a name for one."""
     callers = {of: await site.up(site.three, "", f"{of}/cron") for of in projects}
-    directory = site.three.part(Resolver).directory
+    directory = site.three.features.dns.resolver.directory
     await directory.load()
 
     async def resolved(project, name):

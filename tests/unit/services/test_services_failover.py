@@ -12,11 +12,7 @@ from meshd.plan.changes.stale_flows import ConntrackEntry, TcpConnection
 from meshd.plan.elements import Usage
 from meshd.runtime.reports import PortsChanged
 from meshd.services import liveness, manage, resets
-from meshd.services.dataplane import DataPlane
-from meshd.services.linkwatch import LinkWatch
-from meshd.services.liveness import Liveness
 from meshd.services.spec import ServiceRequest
-from meshd.services.table import ServiceTable
 from meshd.state.readiness import Flows
 from tests.support.attaching import ask, made
 from tests.support.world import World, attach
@@ -52,13 +48,18 @@ class Site:
         return [each.name.decode() for each in self.tracked]
 
     def refused(self):
-        return sum(each.set == "ended4" for each in self.one.part(DataPlane).balancer.rules.wanted())
+        return sum(
+            each.set == "ended4" for each in self.one.features.services.data_plane.balancer.rules.wanted()
+        )
 
     def states(self):
-        return {each.endpoint.name: each.state for each in self.one.part(ServiceTable).backends(self.service)}
+        return {
+            each.endpoint.name: each.state
+            for each in self.one.features.services.service_table.backends(self.service)
+        }
 
     async def port_changed(self):
-        self.two.part(LinkWatch).changed(PortsChanged({self.web2.attachment.host_if}))
+        self.two.features.services.link_watch.changed(PortsChanged({self.web2.attachment.host_if}))
         await trio.sleep(1)
 
 
@@ -70,21 +71,23 @@ async def running(monkeypatch):
     web1 = await attach(site.one, ask(name="web1", labels={"app": "web"}))
     site.web2 = await attach(site.two, ask(name="web2", labels={"app": "web"}))
     site.service = (
-        await manage.create(site.one, ServiceRequest("blue", "web", ("80:8000",), ("app=web",)))
+        await manage.create(
+            site.one.features.services.ctx, ServiceRequest("blue", "web", ("80:8000",), ("app=web",))
+        )
     ).id
-    address = site.one.part(ServiceTable)[site.service].ips[0]
+    address = site.one.features.services.service_table[site.service].ips[0]
     for backend in (web1.endpoint, site.web2.endpoint):
         for kind in ("attempt", "open"):
             entry, is_open = ConntrackEntry(6, CLIENT, address, 80, backend.ips[0], 8000), kind == "open"
             name = f"{backend.name} {kind}".encode()
             site.tracked.append(TcpConnection(entry, len(site.tracked), is_open, is_open, name))
-    plane = site.one.part(DataPlane)
+    plane = site.one.features.services.data_plane
     async with trio.open_nursery() as nursery:
         for task in (
             plane.follow,
             plane.do_chores,
-            site.one.part(Liveness).run,
-            site.two.part(LinkWatch).run,
+            site.one.features.services.liveness.run,
+            site.two.features.services.link_watch.run,
         ):
             nursery.start_soon(task)
         await trio.sleep(1)
@@ -97,7 +100,7 @@ async def test_connections_to_a_failed_host_end_only_when_its_backend_falls_sile
 ):
     async with running(monkeypatch) as site:
         assert site.probes == 0
-        site.one.part(ServiceTable).set_failed({site.two.me})
+        site.one.features.services.service_table.set_failed({site.two.me})
         await trio.sleep(LONG_S)
         assert len(site.left()) == 4
         site.answers = False
@@ -105,9 +108,9 @@ async def test_connections_to_a_failed_host_end_only_when_its_backend_falls_sile
         assert (site.left(), site.refused()) == (["web1 attempt", "web1 open", "web2 open"], 0)
         await trio.sleep(LONG_S)
         assert (site.left(), site.refused()) == (["web1 attempt", "web1 open"], 1)
-        site.one.part(ServiceTable).set_failed(set())
+        site.one.features.services.service_table.set_failed(set())
         await trio.sleep(LONG_S)
-        assert site.one.part(Liveness).ruleset.wanted() == {}
+        assert site.one.features.services.liveness.ruleset.wanted() == {}
 
 
 @pytest.mark.parametrize(("errno", "stays"), [(24, True), (101, False)], ids=["no descriptors", "no route"])
@@ -116,7 +119,7 @@ async def test_a_probe_that_cannot_be_sent_counts_only_if_the_path_is_to_blame(
 ):
     async with running(monkeypatch) as site:
         site.error = OSError(errno, "refused")
-        site.one.part(ServiceTable).set_failed({site.two.me})
+        site.one.features.services.service_table.set_failed({site.two.me})
         await trio.sleep(LONG_S)
         assert ("web2 open" in site.left()) == stays
 
@@ -128,7 +131,7 @@ async def test_other_hosts_learn_within_a_second_that_a_container_has_ended(auto
         assert site.states() == {"web1": "ready", "web2": "unhealthy"}
         assert (site.left(), site.refused()) == (["web1 attempt", "web1 open"], 1)
         site.world.time += resets.REMEMBERED_S
-        await site.one.part(DataPlane).recheck()
+        await site.one.features.services.data_plane.recheck()
         assert site.refused() == 0
 
 
@@ -148,7 +151,10 @@ async def test_an_interface_that_is_down_is_recorded_once_the_disk_allows(autoju
 async def test_a_reset_spares_other_services_connections_to_the_same_backend(autojump_clock, monkeypatch):
     async with running(monkeypatch) as site:
         request = ServiceRequest("blue", "shop", ("80:8000",), ("app=web",), published=("80:80",))
-        table, id_ = site.one.part(ServiceTable), (await manage.create(site.one, request)).id
+        table, id_ = (
+            site.one.features.services.service_table,
+            (await manage.create(site.one.features.services.ctx, request)).id,
+        )
         backend, host = site.web2.endpoint.ips[0], bytes((192, 0, 2, 1))
         called = {
             "own address": (table[id_].ips[0], 80),
@@ -160,7 +166,7 @@ async def test_a_reset_spares_other_services_connections_to_the_same_backend(aut
             TcpConnection(ConntrackEntry(6, CLIENT, *to, backend, 8000), 1, True, True, name.encode())
             for name, to in called.items()
         ]
-        plane = site.one.part(DataPlane)
+        plane = site.one.features.services.data_plane
         plane.balancer.ending.note(table[id_], {}, {backend: Flows.RESET})
         await plane.settled()
         assert site.left() == ["other address", "other port"]
@@ -171,11 +177,13 @@ async def test_cleanup_is_retried_after_a_kernel_error(autojump_clock, monkeypat
         raise KernelError("cannot read conntrack")
 
     async with running(monkeypatch) as site:
-        plane, detached = site.one.part(DataPlane), bytes((192, 0, 2, 77))
+        plane, detached = site.one.features.services.data_plane, bytes((192, 0, 2, 77))
         with monkeypatch.context() as patch:
             patch.setattr(site.one.kernel, "redirected_tcp", refuse)
             plane.balancer.gone.add(detached)
-            await manage.create(site.one, ServiceRequest("blue", "dns", ("53/udp",), ("app=web",)))
+            await manage.create(
+                site.one.features.services.ctx, ServiceRequest("blue", "dns", ("53/udp",), ("app=web",))
+            )
             del site.two.kernel.links[site.web2.attachment.host_if]
             await site.port_changed()
         assert len(site.left()) == 4

@@ -14,9 +14,8 @@ from meshd.model import Kind, Rank, text_ip
 from meshd.networks import networks
 from meshd.networks.removal import remove_network
 from meshd.services import manage, spec
-from meshd.services.dataplane import PORT_TAKEN, DataPlane
+from meshd.services.dataplane import PORT_TAKEN
 from meshd.services.spec import ServiceRequest, ServiceUpdate
-from meshd.services.table import ServiceTable
 from meshd.state.addresses.allocation import choose
 from meshd.state.addresses.layout import Layout
 from meshd.state.addresses.singles import SERVICES
@@ -42,12 +41,14 @@ async def network(host, name, driver="overlay", **settings):
 
 
 async def create(host, name="web", network="blue", ports=("80:8000",), **settings):
-    outcome = await manage.create(host, ServiceRequest(network, name, ports, **settings))
-    return host.part(ServiceTable)[outcome.id]
+    outcome = await manage.create(
+        host.features.services.ctx, ServiceRequest(network, name, ports, **settings)
+    )
+    return host.features.services.service_table[outcome.id]
 
 
 def services(host):
-    return list(host.part(ServiceTable).values())
+    return list(host.features.services.service_table.values())
 
 
 def listen(host, port):
@@ -158,14 +159,16 @@ async def test_asking_for_a_services_address_names_the_service(world, name):
     await network(one, "local", "bridge")
     made, item = await create(one, network=name), networks.resolve(one, name)
     with pytest.raises(Conflict, match="is the address of service web"):
-        await per_family.allot(Recipient(one, item, Layout.of(item), b"e" * 16), made.ips)
+        await per_family.allot(
+            Recipient(one.features.addresses.ctx, item, Layout.of(item), b"e" * 16), made.ips
+        )
 
 
 async def test_a_service_outlives_its_creator_and_keeps_its_address_when_updated(world):
     one, two, three = world.hosts
     made = await create(one)
     world.down.add(one.me)
-    await manage.update(two, "web", ServiceUpdate(ports=("443",)))
+    await manage.update(two.features.services.ctx, "web", ServiceUpdate(ports=("443",)))
     (seen,) = services(three)
     assert (seen.ips, seen.ports) == (made.ips, ("443:443/tcp",))
 
@@ -173,14 +176,14 @@ async def test_a_service_outlives_its_creator_and_keeps_its_address_when_updated
 async def test_an_update_that_strands_a_published_port_is_refused(world):
     await create(world.hosts[0], published=("8080:80",))
     with pytest.raises(BadRequest, match="which the service lacks"):
-        await manage.update(world.hosts[0], "web", ServiceUpdate(ports=("443",)))
+        await manage.update(world.hosts[0].features.services.ctx, "web", ServiceUpdate(ports=("443",)))
 
 
 async def test_removed_services_return_their_addresses(world):
     one, two, _ = world.hosts
     for _ in range(40):  # more than the network has
         made = await create(one)
-        await manage.remove(two, "web")
+        await manage.remove(two.features.services.ctx, "web")
         await one.asks.confirmed([block.grant for block in one.grants.owned(made.network, one.me)])
         world.time += 200
     assert one.grants.owner_of(made.network, made.index) == one.me
@@ -206,8 +209,8 @@ async def test_a_removal_wins_over_concurrent_updates_and_a_new_service_over_bot
     await create(one)
     world.cut_off.add(two.me)
     for port in ("1", "2", "3"):
-        await manage.update(two, "web", ServiceUpdate(ports=(port,)))
-    await manage.remove(one, "web")
+        await manage.update(two.features.services.ctx, "web", ServiceUpdate(ports=(port,)))
+    await manage.remove(one.features.services.ctx, "web")
     world.heal()
     assert services(one) == services(two) == []
     made = await create(two)
@@ -219,12 +222,15 @@ async def test_a_name_on_two_networks_needs_the_network(world):
     await network(one, "red")
     made = [await create(one, network=name) for name in ("blue", "red")]
     with pytest.raises(Conflict) as raised:
-        manage.find(one, "web")
+        manage.find(one, one.features.services.service_table, "web")
     assert raised.value.hint == "write blue/web or red/web"
-    assert one.part(ServiceTable)[manage.find(one, "red/WEB")] == made[1]
+    assert (
+        one.features.services.service_table[manage.find(one, one.features.services.service_table, "red/WEB")]
+        == made[1]
+    )
     for unknown in ("db", "host/web", "green/web", "/", "\ud800"):
         with pytest.raises(NotFound):
-            manage.find(one, unknown)
+            manage.find(one, one.features.services.service_table, unknown)
 
 
 async def test_services_end_with_their_network(world):
@@ -233,11 +239,11 @@ async def test_services_end_with_their_network(world):
     for name, port in (("blue", "81:80"), ("local", "82:80")):
         await create(one, network=name, published=(port,))
         await remove_network(one, name)
-    await manage.tidy_local(one)
+    await manage.tidy_local(one.features.services.ctx)
     assert services(one) == services(two) == list(one.store.all(Kind.LOCAL_SERVICE)) == []
-    assert [each.wanted() for host in (one, two) for each in host.part(DataPlane).balancer.rulesets] == [
-        {}
-    ] * 4
+    assert [
+        each.wanted() for host in (one, two) for each in host.features.services.data_plane.balancer.rulesets
+    ] == [{}] * 4
 
 
 async def test_a_bridge_networks_service_moves_if_an_earlier_version_assigned_its_address(world):
@@ -245,10 +251,10 @@ async def test_a_bridge_networks_service_moves_if_an_earlier_version_assigned_it
     await network(one, "local", "bridge")
     made = await create(one, network="local")
     (record,) = one.store.all(Kind.LOCAL_SERVICE)
-    await manage.remove(one, "web")
+    await manage.remove(one.features.services.ctx, "web")
     await attach(one, ask("local", ips=(text_ip(made.ips[0]),)))
     await one.commit([record])
-    await manage.tidy_local(one)
+    await manage.tidy_local(one.features.services.ctx)
     (moved,) = services(one)
     assert moved.ips != made.ips
     assert moved.ports == made.ports
@@ -269,10 +275,12 @@ async def test_a_taken_port_names_the_host_and_its_holder(world):
 
 async def test_a_host_that_was_away_keeps_its_port_until_it_is_free(world):
     one, two, _ = world.hosts
-    plane = two.part(DataPlane)
+    plane = two.features.services.data_plane
     listen(two, 8080)
     world.down.add(two.me)
-    outcome = await manage.create(one, ServiceRequest("blue", "web", ("80",), published=("8080:80",)))
+    outcome = await manage.create(
+        one.features.services.ctx, ServiceRequest("blue", "web", ("80",), published=("8080:80",))
+    )
     assert "not checked on host2" in outcome.warnings[0]
     world.down.clear()
     world.heal()
@@ -287,7 +295,7 @@ async def test_a_host_that_was_away_keeps_its_port_until_it_is_free(world):
     assert await state() == (True, False)
     listen(two, 8080)
     assert await state() == (True, True)
-    await manage.remove(one, "web")
+    await manage.remove(one.features.services.ctx, "web")
     assert await state() == (False, False)
 
 
@@ -299,9 +307,11 @@ async def test_of_two_services_that_published_one_port_in_a_partition_the_older_
     await create(one, "newer", published=("8080:80",))
     world.heal()
     for host in world.hosts:
-        await host.part(DataPlane).recheck()
-        publishing = host.part(DataPlane).balancer.publishing
-        assert [each.name for id_, each in host.served.services.items() if publishing.forwarded(id_)] == [
-            "older"
-        ]
+        await host.features.services.data_plane.recheck()
+        publishing = host.features.services.data_plane.balancer.publishing
+        assert [
+            each.name
+            for id_, each in host.features.services.served.services.items()
+            if publishing.forwarded(id_)
+        ] == ["older"]
         assert "service newer cannot publish" in host.alarms["service-port-taken 8080/tcp"]

@@ -12,10 +12,8 @@ from meshd.networks import networks
 from meshd.plan import portranges
 from meshd.plan.changes.stale_flows import ConntrackEntry
 from meshd.services import flows, labelspec, manage, pins, poolrules, spec
-from meshd.services.dataplane import DataPlane
 from meshd.services.pools import Choices
 from meshd.services.spec import ServiceRequest, ServiceUpdate
-from meshd.services.table import ServiceTable
 from meshd.state.networks.request import NetworkRequest
 from tests.support.attaching import ask
 from tests.support.world import World, attach
@@ -38,7 +36,9 @@ async def world(nursery):
 
 
 async def create(host, *published, name="web", ports=("80-89",), **settings):
-    return await manage.create(host, ServiceRequest("blue", name, ports, published=published, **settings))
+    return await manage.create(
+        host.features.services.ctx, ServiceRequest("blue", name, ports, published=published, **settings)
+    )
 
 
 def listen(host, ip, port):
@@ -46,8 +46,8 @@ def listen(host, ip, port):
 
 
 async def forwarded(host, id_):
-    await host.part(DataPlane).recheck()
-    return [*map(str, host.part(DataPlane).balancer.publishing.forwarded(id_))]
+    await host.features.services.data_plane.recheck()
+    return [*map(str, host.features.services.data_plane.balancer.publishing.forwarded(id_))]
 
 
 @pytest.mark.parametrize(
@@ -94,7 +94,7 @@ def test_a_published_port_has_one_stored_spelling(given, stored):
 async def test_a_wrong_published_port_is_refused(world, published, error):
     with pytest.raises(BadRequest, match=error):
         await create(world.hosts[0], *published)
-    assert not world.hosts[0].part(ServiceTable)
+    assert not world.hosts[0].features.services.service_table
 
 
 async def test_a_services_own_port_takes_no_address(world):
@@ -115,8 +115,10 @@ async def test_services_share_a_port_only_on_different_addresses(world):
         with pytest.raises(Conflict, match="443/tcp is published by service"):
             await create(one, published, name="third")
     with pytest.raises(Conflict, match="service blue/wiki"):
-        await manage.update(one, "web", ServiceUpdate(published=("443:80",)))
-    await manage.update(one, "web", ServiceUpdate(published=("198.51.100.0/24:443:80",)))
+        await manage.update(one.features.services.ctx, "web", ServiceUpdate(published=("443:80",)))
+    await manage.update(
+        one.features.services.ctx, "web", ServiceUpdate(published=("198.51.100.0/24:443:80",))
+    )
 
 
 @pytest.mark.parametrize(
@@ -174,7 +176,7 @@ async def test_a_newer_service_loses_only_the_ports_that_an_older_one_published_
     world.heal()
     assert await forwarded(one, older.id) == [f"{PRIVATE}:80:80/tcp"]
     assert await forwarded(one, newer.id) == ["81-82:81-82/tcp"]
-    await manage.remove(one, "older")
+    await manage.remove(one.features.services.ctx, "older")
     assert await forwarded(one, newer.id) == ["80-82:80-82/tcp"]
 
 
@@ -186,7 +188,7 @@ async def test_new_options_wait_until_every_host_knows_them(world, changes):
     one.knows(two.me, Rank.ALIVE, replace(one.members[two.me].facts, features=("services",)))
     await create(one, "80", ports=("80",))
     with pytest.raises(Conflict, match="host2 runs a version of meshd without port-options"):
-        await manage.update(one, "web", ServiceUpdate(**changes))
+        await manage.update(one.features.services.ctx, "web", ServiceUpdate(**changes))
 
 
 @pytest.mark.parametrize(

@@ -11,7 +11,6 @@ from msgspec.structs import replace
 
 from meshd import startup
 from meshd.errors import Expelled, StateError, Unavailable
-from meshd.hosts.ringkeys import RingFile
 from meshd.model import HOST_NETNS, Attachment, Forgotten, Item, Key, Kind, Rank, Version
 from meshd.wire import keys
 from tests.support.server import HERE, PEER, RING, member, server  # noqa: F401
@@ -141,7 +140,7 @@ async def test_a_key_that_comes_after_the_disk_has_failed_is_restored_too(host, 
         shutil.rmtree(host.state_dir)
         cluster.node.sealer = SimpleNamespace(keyring=FOREIGN)
         with pytest.raises(Unavailable):
-            await cluster.part(RingFile).keep(cluster)
+            await cluster.features.hosts.ring_file.keep(cluster)
     host.state_dir.mkdir()
     assert (host.copy / "keyring").stat().st_mode & 0o777 == 0o600
     assert host.load().ring == FOREIGN
