@@ -34,7 +34,7 @@ def shown(page: Path) -> list[str]:
     text = page.read_text()
     blocks = re.findall(r"(?m)^ {4,}.*$", text)
     quoted = re.findall(r"`([^`\n]+)`", re.sub(r"(?m)^ {4,}.*$", "", text))
-    lines = [re.sub(r" {2,}#.*| \.\.\.| &$", "", each) for each in (*blocks, *quoted)]
+    lines = [re.sub(r" {2,}#.*| \.\.\.| &$| \| kubectl .*", "", each) for each in (*blocks, *quoted)]
     lines = [each.replace("meshctl -o json ", "meshctl ") for each in lines]
     return [found[0] for each in lines if (found := re.search(r"\bmeshctl [a-z].*", each))]
 
