@@ -1,12 +1,13 @@
 """The cost of services, and how fast they follow their backends. Prints; asserts nothing.
 
-python tests/bench/bench_services.py [packets] [scale] [published] [updates] [reaction]
+python tests/bench/bench_services.py [packets] [scale] [published] [updates] [reaction] [endings]
 
   packets    CPU time of a round trip through a service, and beside one, against hosts without services
   scale      CPU time of a packet, a connection and a change among 10,000 services, against 10
   published  requests per second and CPU time through a published port, against HAProxy in TCP mode on that host
   updates    requests lost in a rolling update of 10 backends, and while all daemons restart
   reaction   time until no new connection on 16 hosts goes to a drained, sick or hung backend, or to a dead host
+  endings    time until each host knows that a container has ended or a path is cut, and connections lost after that
 """
 
 import argparse
@@ -21,8 +22,9 @@ import sys
 import tempfile
 import threading
 import time
-from collections import Counter
-from contextlib import ExitStack, closing, contextmanager
+from collections import Counter, deque
+from contextlib import ExitStack, closing, contextmanager, suppress
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
@@ -35,10 +37,12 @@ from meshctl.lab.host import wait_for
 from meshctl.namespaces.process import signals_raised
 
 sys.path.append(str(Path(__file__).parents[2]))
-from tests.support.sockets import Server, ask
+from tests.support.sockets import Server, ask, socket_in
 
 TRIPS_PORT = "7777"  # trips.c
 WAIT_S = 120.0
+POLL_S = 0.01
+CONNECT_S = 0.5  # shorter than the wait for a second SYN, which may go to another backend
 PLAIN_NAT = """\
 table ip plain {{
     chain pre {{ type nat hook prerouting priority dstnat; tcp dport {port} dnat to {backend}:8000; }}
@@ -46,6 +50,13 @@ table ip plain {{
 }}
 """
 HANG = "table ip hang { chain input { type filter hook input priority 0; tcp dport 8000 drop; }; }"
+CUT = """\
+table bridge cut {{
+    chain forward {{
+        type filter hook forward priority 0; iifname {{ p1, p3 }} oifname {{ p1, p3 }} {packets} drop
+    }}
+}}
+"""
 HAPROXY = """\
 global
     nbthread 1
@@ -468,7 +479,100 @@ def reaction(stack, options):
         show(f"{options.hosts} hosts avoid a {what}", values, "s", f"target: {target}")
 
 
-PARTS = {part.__name__: part for part in (packets, scale, published, updates, reaction)}
+@contextmanager
+def attempts(ways):
+    """Keep opening connections without waiting for them. Yields a list of (host, start time, connected).
+
+    ``ways`` holds (host that chooses the backend, namespace, address, port).
+    """
+    stop, pending, results = threading.Event(), deque(), []
+
+    def run():
+        while not stop.is_set() or pending:
+            for host, ns, ip, port in () if stop.is_set() else ways:
+                connection = socket_in(ns, ip)
+                connection.setblocking(False)
+                pending.append((host, time.monotonic(), connection))
+                connection.connect_ex((ip, port))
+            while pending and pending[0][1] < time.monotonic() - CONNECT_S:
+                host, begun, connection = pending.popleft()
+                connected = False
+                with connection, suppress(OSError):
+                    connected = bool(connection.getpeername())
+                results.append((host, begun, connected))
+            time.sleep(POLL_S)
+
+    thread = threading.Thread(target=run)
+    thread.start()
+    try:
+        yield results
+    finally:
+        stop.set()
+        thread.join()
+
+
+def times_known(hosts, backend):
+    """Return when each host was first seen to report that a backend is not ready."""
+    known, deadline = {}, time.monotonic() + WAIT_S
+    while len(known) < len(hosts):
+        if time.monotonic() > deadline:
+            raise TimeoutError(backend)
+        for host in {*hosts} - known.keys():
+            listed = call(host, "GET", "/v1/services/web")["backends"]
+            if not any(each["id"] == backend.id and each["state"] == "ready" for each in listed):
+                known[host] = time.monotonic()
+        time.sleep(POLL_S)
+    return known
+
+
+def endings(stack, options):
+    """The service has no health check, so only the container's device and the path probes can tell."""
+    site = Site(stack, 3)
+    first, second, victim = site.hosts
+    site.serve(site.attach(second, "web"))
+    address = site.create("web", "web", "80:8000", published=["8080:80"])
+    ways = [(host, site.attach(host).ns, address, 80) for host in site.hosts]
+    ways += [(host, site.lab.lan, host.address, 8080) for host in site.hosts]
+    took, after = {}, {}
+
+    def measure(what, hosts, backend, fault):
+        site.wait_ready("web", 2)
+        with attempts([way for way in ways if way[0] in hosts]) as results:
+            begun = time.monotonic()
+            fault()
+            known = times_known(hosts, backend)
+            time.sleep(1)
+        for host, when in known.items():
+            took.setdefault(f"{what}, known {'there' if host is victim else 'elsewhere'}", []).append(
+                when - begun
+            )
+        lost = [when - begun for _, when, connected in results if not connected]
+        took.setdefault(f"{what}, last connection lost", []).append(max(lost, default=0))
+        later = (connected for host, when, connected in results if when > known[host])
+        after.setdefault(what, Counter()).update(later)
+
+    def end_container(backend, server):
+        server.close()
+        wires.ip("netns", "delete", backend.ns)
+
+    def in_lan(command):
+        wires.ip("netns", "exec", site.lab.lan, "nft", command)
+
+    for _ in range(options.rounds):
+        backend = site.attach(victim, "web")
+        measure("container ended", site.hosts, backend, partial(end_container, backend, site.serve(backend)))
+    site.serve(backend := site.attach(victim, "web"))
+    for _ in range(options.rounds):
+        for what, packets in (("VXLAN blocked", "udp dport 4789"), ("link cut", "")):
+            measure(what, [first], backend, partial(in_lan, CUT.format(packets=packets)))
+            in_lan("delete table bridge cut")
+    for what, values in took.items():
+        show(what, values, "s", "target: 1" if what.startswith("container") else "")
+    for what, count in after.items():
+        print(f"{what + ', lost once it was known':<50} {count[False]} of {count.total()}  target: 0")
+
+
+PARTS = {part.__name__: part for part in (packets, scale, published, updates, reaction, endings)}
 
 
 def main():
