@@ -155,7 +155,10 @@ class HostsFeature(Feature):
             ],
         )
         yield Hooks(
-            on_record={Kind.ENDPOINT: self.narrow_paths.endpoint_changed},
+            on_record={
+                Kind.ENDPOINT: self.narrow_paths.endpoint_changed,
+                Kind.SERVICE: self.narrow_paths.service_changed,
+            },
             on_event={
                 node.PathChanged: self.narrow_paths.path_changed,
                 DevicesChanged: self.narrow_paths.device_changed,

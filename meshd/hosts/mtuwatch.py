@@ -62,7 +62,10 @@ class MtuWatch:
         """Check the paths again, and publish an event for each new or resolved mismatch."""
         paths = {host: path.mtu for host, path in cluster.node.paths.items()}
         alive, name = cluster.alive(), cluster.host_name
-        wrong = mismatches(cluster.me, alive, cluster.hosts, cluster.networks, paths, name, self._elsewhere)
+        whole_only = {host for host, path in cluster.node.paths.items() if path.fragments is False}
+        wrong = mismatches(
+            cluster.me, alive, cluster.hosts, cluster.networks, paths, name, self._elsewhere, whole_only
+        )
         found = {msgspec.structs.replace(each, text=""): each for each in wrong}
         before, self._found = self._found, found
         for key, each in found.items():

@@ -2,7 +2,7 @@
 
 A tunnel gets an MTU of its own (kernel/rows/tunnelroutes.py) in two cases:
 
-* The path is narrow: it carries less than a network needs. TCP is then clamped too (plan/clamp.py).
+* The path is narrow: it carries less than a network in use needs. Senders must then adapt (pathlimits.py).
 * The kernel has learned a smaller path MTU than the measured one. The ICMP error was then about another
   packet, such as one that the peer forwards to a container, and must not shrink the tunnel.
 
@@ -18,17 +18,18 @@ import structlog
 import trio
 
 from meshd.errors import KernelError
+from meshd.hosts.pathlimits import PathLimits
 from meshd.kernel.firewall import nflog
-from meshd.model import EndpointId, HostId, Network, NetworkId
+from meshd.model import HostId, NetworkId
 from meshd.node import PathChanged
-from meshd.plan import clamp
-from meshd.plan.elements import Elements
-from meshd.plan.served import entry_mac
+from meshd.plan import clamp, names, tunnel
+from meshd.plan.objects import Route
 from meshd.runtime import wakeups
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.hooks import Update
 from meshd.runtime.reports import DevicesChanged
-from meshd.state.networks.encrypted import is_encrypted, overlay_needs, overlay_overhead
+from meshd.state.networks.encrypted import is_encrypted, overlay_needs, tunnel_room
+from meshd.state.pathcheck import limit_of
 
 log = structlog.get_logger("meshd.mtu")
 
@@ -43,16 +44,16 @@ class NarrowPaths:
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
-        self.ruleset = clamp.ruleset()
+        self._limits = PathLimits(cluster)
+        self.ruleset = self._limits.ruleset
         self._wake = trio.Event()
         self._turns: deque[HostId] = deque()  # the peers whose learned path MTU is read next
         self._learned: dict[HostId, int] = {}  # the kernel's path MTUs that are too small for a network
         # The peers that ICMP errors were about since the last round. The value is true if the peer sent one.
         self._reported: dict[HostId, bool] = {}
         self._mtus: dict[HostId, int] = {}  # the tunnels that have an MTU of their own
-        # The largest container packet that fits a narrow path, by peer and network.
-        self._rooms: dict[tuple[HostId, NetworkId], int] = {}
-        self._clamped: set[EndpointId] = set()  # the endpoints that have nftables set elements
+        self._whole_only: set[HostId] = set()  # the peers among those whose paths drop IP fragments
+        self._used: set[NetworkId] = set()  # the networks that were in use here in the last round
         self._programmed = True  # whether the kernel may have routes; an earlier daemon may have left some
         self._ended = False
 
@@ -70,8 +71,16 @@ class NarrowPaths:
 
     def endpoint_changed(self, update: Update) -> None:
         """Clamp a new endpoint behind a narrow path before its first connection."""
-        if self._rooms:
-            self._clamp_endpoint(update.key.id)
+        if self._limits.limits:
+            self._limits.update(update.key.id)
+        endpoint = self._cluster.endpoints.get(update.key.id)
+        if endpoint is not None and endpoint.host == self._cluster.me and endpoint.network not in self._used:
+            self._wake.set()
+
+    def service_changed(self, _: Update) -> None:
+        """Start a round now if a published service has brought a network into use."""
+        if not self._cluster.served.published() <= self._used:
+            self._wake.set()
 
     async def run(self) -> None:
         """Run rounds until cancelled."""
@@ -100,7 +109,7 @@ class NarrowPaths:
                 await self._wake.wait()
 
     async def listen(self) -> None:
-        """Start a round at each ICMP error about a peer's address, until cancelled."""
+        """Start a round at each ICMP error about a peer, and answer oversized packets, until cancelled."""
         try:
             errors = nflog.PacketLog(self._cluster.settings.vxlan.port)
         except KernelError as error:
@@ -109,7 +118,10 @@ class NarrowPaths:
         with closing(errors):
             while True:
                 await trio.lowlevel.wait_readable(errors.fileno())
-                self.received(each.packet for each in nflog.parse(errors.take()))
+                logged = [*nflog.parse(errors.take())]
+                self.received(each.packet for each in logged if not each.prefix)
+                if oversized := [each for each in logged if each.prefix == clamp.OVERSIZED]:
+                    self._limits.refuse(oversized)
 
     def received(self, errors: Iterable[bytes]) -> None:
         """Note ICMP errors that say that a packet was too large. Each starts with its IP header."""
@@ -122,6 +134,7 @@ class NarrowPaths:
     async def withdraw(self) -> None:
         """Delete the routes and their rules, because this host has left the cluster."""
         self._ended, self._mtus = True, {}
+        self._limits.replace({})
         try:
             await self._program(b"", 0)
         except KernelError as error:
@@ -132,10 +145,15 @@ class NarrowPaths:
         cluster = self._cluster
         held = await cluster.reconciler.in_kernel_thread(cluster.kernel.tunnel_routes.held)
         self._mtus = {host: held[facts.vtep] for host, facts in cluster.hosts.items() if facts.vtep in held}
+        if self._mtus:
+            limited = await cluster.reconciler.in_kernel_thread(cluster.kernel.tunnel_routes.limited)
+            inside = {route.ip for route in limited}
+            self._whole_only = {host for host in self._mtus if tunnel.address(cluster.mark, host) in inside}
 
     async def look(self) -> None:
         """Decide each tunnel's MTU, and update the kernel. Raises KernelError."""
         cluster = self._cluster
+        self._used = cluster.networks_in_use()
         if (mine := cluster.hosts.get(cluster.me)) is None:
             return
         needed = max(self._needs(mine.vtep).values(), default=0)
@@ -150,9 +168,14 @@ class NarrowPaths:
             if path.mtu < needed or (host in self._learned and holds):
                 mtus[host] = path.mtu
         self._mtus = {host: mtu for host, mtu in mtus.items() if host in cluster.hosts}
-        self._clamp(
+        tested = {host: paths[host].fragments for host in self._mtus if host in paths}
+        self._whole_only |= {host for host, carried in tested.items() if carried is False}
+        self._whole_only = {host for host in self._whole_only if host in self._mtus and not tested.get(host)}
+        self._limits.replace(
             {
-                (host, id_): _room(mtu, mine.vtep, cluster.networks[id_])
+                (host, id_): limit_of(
+                    cluster.networks[id_], mine.vtep, mtu, fragments=host not in self._whole_only
+                )
                 for host, mtu in self._mtus.items()
                 for id_, size in needs.items()
                 if mtu < size
@@ -161,11 +184,11 @@ class NarrowPaths:
         await self._program(mine.vtep, mine.tunnel_port)
 
     def _needs(self, vtep: bytes) -> dict[NetworkId, int]:
-        """Return the size of the encapsulated packets of each overlay network."""
+        """Return the size of the encapsulated packets of each overlay network that is in use here."""
         return {
             id_: overlay_needs(network.mtu, vtep, encrypted=is_encrypted(network))
-            for id_, network in self._cluster.networks.items()
-            if network.driver == "overlay"
+            for id_ in self._used
+            if (network := self._cluster.networks.get(id_)) is not None and network.driver == "overlay"
         }
 
     def _vteps(self, hosts: Iterable[HostId], own: bytes) -> dict[HostId, bytes]:
@@ -193,34 +216,29 @@ class NarrowPaths:
                 cluster.gossip.pump()
 
     async def _program(self, own: bytes, wireguard_port: int) -> None:
+        """Write the routes and tc filters. Raises KernelError."""
         mtus = {vtep: self._mtus[host] for host, vtep in self._vteps(self._mtus, own).items()}
-        if mtus or self._programmed:
-            cluster, self._programmed = self._cluster, True
-            ensure = cluster.kernel.tunnel_routes.ensure
-            await cluster.reconciler.in_kernel_thread(ensure, own, mtus, wireguard_port)
-            self._programmed = bool(mtus)
-
-    def _clamp(self, rooms: dict[tuple[HostId, NetworkId], int]) -> None:
-        if rooms == self._rooms and self.ruleset.active:
+        if not mtus and not self._programmed:
             return
-        self._rooms = rooms
-        behind = {id_ for host, network in rooms for id_ in self._cluster.endpoints.at(network, host)}
-        for id_ in behind | self._clamped:
-            self._clamp_endpoint(id_)
-        # A host forwards published ports of all networks from one MAC, so the smallest room counts.
-        entries: Elements = {}
-        for (host, _), room in sorted(rooms.items(), key=lambda each: -each[1]):
-            entries |= clamp.elements(self.ruleset, entry_mac(host), room)
-        self.ruleset.put(None, entries)
+        cluster, self._programmed = self._cluster, True
+        kernel, ports = cluster.kernel, (wireguard_port, cluster.settings.gossip.port)
+        limited = [(host, limit) for (host, _), limit in self._limits.limits.items() if limit.needs_errors]
+        routes, wireguard = self._limits.routes(), names.tunnel(cluster.me)
+        for host in (host for host, limit in limited if limit.encrypted):
+            route = Route(wireguard, tunnel.address(cluster.mark, host), b"", table=tunnel.LOCAL_TABLE)
+            routes[route] = tunnel_room(self._mtus[host], own)
+        # A host's entry MAC is the same on all networks, so frames of any network in use may get the mark.
+        filtered, known = {*self._used} if limited else set(), [*cluster.networks]
+        devices = {wireguard, *(name(id_) for id_ in known for name in (names.bridge, names.host))}
 
-    def _clamp_endpoint(self, id_: EndpointId) -> None:
-        endpoint = self._cluster.endpoints.get(id_)
-        if endpoint is not None and (room := self._rooms.get((endpoint.host, endpoint.network))):
-            self._clamped.add(id_)
-            self.ruleset.put(id_, clamp.elements(self.ruleset, endpoint.mac, room))
-        elif id_ in self._clamped:
-            self._clamped.remove(id_)
-            self.ruleset.put(id_, {})
+        def write() -> None:
+            kernel.tunnel_routes.ensure(own, mtus, ports)
+            kernel.tunnel_routes.limit(routes, devices)
+            kernel.second_pass(filtered, known)
+
+        await cluster.reconciler.settled()  # a network that has just come into use needs its devices first
+        await cluster.reconciler.in_kernel_thread(write)
+        self._programmed = bool(mtus)
 
 
 def _addresses(error: bytes) -> tuple[bytes, bytes]:
@@ -229,8 +247,3 @@ def _addresses(error: bytes) -> tuple[bytes, bytes]:
         return error[8:24], error[72:88]
     quoted = 4 * (error[0] & 0xF) + 8
     return error[12:16], error[quoted + 16 : quoted + 20]
-
-
-def _room(path_mtu: int, vtep: bytes, network: Network) -> int:
-    """Return the size of the largest container packet that fits a path."""
-    return path_mtu - overlay_overhead(path_mtu, vtep, encrypted=is_encrypted(network))

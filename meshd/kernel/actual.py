@@ -157,7 +157,7 @@ def _routes(link: netlink.Netlink, devices: Mapping[int, LinkInfo], found: Dump)
     ):
         for route in hostroutes.read(link, family, table or hostroutes.RT_TABLE_MAIN):
             name = named.get(route.devices[0]) if route.prefix and len(route.devices) == 1 else None
-            if name is None:
+            if name is None or (route.protocol, route.metric) == (ROUTE_PROTOCOL, hostroutes.LIMIT_METRIC):
                 continue
             if route.protocol == ROUTE_PROTOCOL:
                 prefix = 0 if route.prefix == 8 * len(route.ip) else route.prefix

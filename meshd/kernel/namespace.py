@@ -18,7 +18,7 @@ from meshd.kernel.devices.containers import ContainerDevices
 from meshd.kernel.devices.lan import Lan
 from meshd.kernel.devices.links import Links, PeerSpec
 from meshd.kernel.devices.vxlans import ForeignVxlan
-from meshd.kernel.firewall import nfttool
+from meshd.kernel.firewall import nfttool, secondpass
 from meshd.kernel.firewall.barrier import Barrier
 from meshd.kernel.firewall.conntrack import Conntrack
 from meshd.kernel.firewall.nameserver import NameServerAccess
@@ -36,6 +36,7 @@ from meshd.kernel.rows import addresses, bridgerules, returnroutes
 from meshd.kernel.rows.prefetch import Prefetch
 from meshd.kernel.rows.tunnelroutes import TunnelRoutes
 from meshd.kernel.wireguard.tunnel import Wireguard
+from meshd.model import NetworkId
 from meshd.plan import names
 from meshd.plan.changes.ops import Op
 from meshd.plan.changes.stale_flows import ConntrackEntry, FlowChanges, TcpConnection
@@ -200,6 +201,10 @@ class Namespace:
     def route_back(self, marks: Mapping[str, int], ours: Set[str], mask: int) -> None:
         """Route packets with each bridge's mark into that bridge. The rest of ``ours`` lose that route."""
         returnroutes.ensure(self._netlink, marks, ours, mask)
+
+    def second_pass(self, wanted: Set[NetworkId], ours: Iterable[NetworkId]) -> None:
+        """Give these networks the tc filters for narrow paths. The rest of ``ours`` lose them."""
+        secondpass.ensure(self._netlink, wanted, ours)
 
     def forget_connections(self, changed: FlowChanges) -> None:
         """Delete the conntrack entries that ``changed`` has made stale."""

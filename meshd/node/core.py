@@ -660,7 +660,7 @@ class Node:
         self._broadcaster.flush()
         self._events += [PathChanged(peer) for peer in self._path_mtu.take_changed()]
         for probe in self._path_mtu.take_probes():
-            self._sender.send_mtu_probe(probe.peer, probe.nonce, probe.size)
+            self._sender.send_mtu_probe(probe)
         self._sender.flush(now)
 
     def _drain_swim(self, now: float) -> None:

@@ -4,6 +4,10 @@ A path is measured when it is new, when either end's underlay MTU or address cha
 first probe has the smaller of the two underlay MTUs. If it is lost, a binary search finds the largest size
 that passes. If a host does not answer even small probes, its path MTU stays unknown: it is down, or runs a
 version without MTU probes. All sizes are of whole IP packets, in bytes.
+
+If a path is found as narrow as before, one more probe tests whether it carries IP fragments. That probe has
+the full size. The kernel splits it, because the peer has had a route with the path's MTU since the previous
+measurement (hosts/narrowpaths.py).
 """
 
 from collections import deque
@@ -34,11 +38,12 @@ NARROW_AGAIN_S = 10.0
 
 
 class Probe(msgspec.Struct, frozen=True):
-    """A request to send ``peer`` an MTU probe, as an unfragmented IP packet of ``size`` bytes."""
+    """A request to send ``peer`` an MTU probe, as an IP packet of ``size`` bytes."""
 
     peer: HostId
     nonce: int
     size: int
+    fragmented: bool = False  # the kernel may split the probe
 
 
 class Path(msgspec.Struct, frozen=True):
@@ -47,6 +52,7 @@ class Path(msgspec.Struct, frozen=True):
     peer: HostId
     mtu: int
     tried: int
+    fragments: bool | None = None  # whether a narrow path carries IP fragments; None if that was not tested
 
 
 class _Round(msgspec.Struct):
@@ -59,6 +65,7 @@ class _Round(msgspec.Struct):
     lost: int  # the smallest probe size that went unanswered
     carried: int = 0  # the largest probe size that was answered
     confirming: bool = False
+    fragmented: bool = False  # the path MTU is known, and fragments are being tested
     left: int = MTU_PROBE_TRIES
     nonce: int = 0
     until: float = 0.0
@@ -68,6 +75,8 @@ class _Round(msgspec.Struct):
 
         Returns the path MTU if the search is over, None if it goes on, or 0 if the results are contradictory.
         """
+        if self.fragmented:
+            return self.carried
         if self.confirming:
             return 0
         self.carried = self.size
@@ -79,6 +88,9 @@ class _Round(msgspec.Struct):
         Returns the path MTU if the search is over, None if it goes on, or 0 if even the smallest size was
         lost.
         """
+        if self.confirming and not self.fragmented and self.carried == self.hint:
+            self.size, self.left, self.fragmented = self.target, MTU_PROBE_TRIES, True
+            return None
         if self.confirming:
             return self.carried
         if self.size == self.floor:
@@ -193,7 +205,7 @@ class PathMtu:
                 if found.left:
                     self._probe(peer, found, now)
                 else:
-                    self._go_on(peer, found, found.unanswered(), now)
+                    self._go_on(peer, found, found.unanswered(), now, lost=True)
         for peer in [peer for peer, at in self._narrow.items() if now >= at]:
             self._hurry(peer, now)
         if now >= self._next_at:
@@ -253,16 +265,18 @@ class PathMtu:
         found.left -= 1
         found.nonce = self._rng.randrange(1, 1 << 62)
         found.until = now + MTU_PROBE_TIMEOUT_S
-        self._probes.append(Probe(peer, found.nonce, found.size))
+        self._probes.append(Probe(peer, found.nonce, found.size, found.fragmented))
 
-    def _go_on(self, peer: HostId, found: _Round, result: int | None, now: float) -> None:
+    def _go_on(
+        self, peer: HostId, found: _Round, result: int | None, now: float, *, lost: bool = False
+    ) -> None:
         if result is None:
             self._probe(peer, found, now)
             return
         del self._rounds[peer]
         if result != found.target:
             self._narrow[peer] = now + NARROW_AGAIN_S
-        path = Path(peer, result, found.target)
+        path = Path(peer, result, found.target, not lost if found.fragmented else None)
         if result and self.paths.get(peer) != path:
             self.paths[peer] = path
             self._changed.append(peer)

@@ -7,6 +7,7 @@ from meshd import messages as msg
 from meshd.config import HEADER_BYTES, TAG_BYTES
 from meshd.model import Address, HostId, Item
 from meshd.node.outbox import Outbox
+from meshd.node.pathmtu import Probe
 from meshd.wire.codec import encode_item, encode_message, encode_probe, join
 from meshd.wire.seal import Sealer
 
@@ -59,16 +60,17 @@ class Sender:
         if self._sealer.session_of(host) is not None:
             self._seal(host, join([encode_message(msg.News((item,)))]), now)
 
-    def send_mtu_probe(self, peer: HostId, nonce: int, size: int) -> None:
-        """Queue an MTU probe, padded so that its IP packet has ``size`` bytes.
+    def send_mtu_probe(self, probe: Probe) -> None:
+        """Queue an MTU probe, padded so that its IP packet has the probe's size.
 
         If the peer's session is unknown, nothing is sent. The regular pings will trigger a handshake, and the
         probe is retried.
         """
-        address = self._address_of(peer)
-        if address is not None and self._sealer.session_of(peer) is not None:
-            room = size - IP_UDP_BYTES[len(address.packed)] - HEADER_BYTES - TAG_BYTES
-            self.mtu_probes.append((self._sealer.seal(peer, encode_probe(nonce, room), probe=True), address))
+        address = self._address_of(probe.peer)
+        if address is not None and self._sealer.session_of(probe.peer) is not None:
+            room = probe.size - IP_UDP_BYTES[len(address.packed)] - HEADER_BYTES - TAG_BYTES
+            sealed = self._sealer.seal(probe.peer, encode_probe(probe.nonce, room), probe=True)
+            (self.datagrams if probe.fragmented else self.mtu_probes).append((sealed, address))
 
     def flush(self, now: float) -> None:
         """Pack the queued messages and records into datagrams, as far as the rate limit allows."""

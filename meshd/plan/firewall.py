@@ -35,7 +35,8 @@ if the service has no backends, so that the kernel refuses them.
 
 ``vxlan``: accepts VXLAN packets whose source address is a member's. Other packets are dropped if their VNI is
 one of meshd's, and otherwise left to other programs. Encrypted networks accept packets only from the tunnel.
-Their devices have IPv6 sockets, which VXLAN packets over IPv4 cannot reach.
+Their devices have IPv6 sockets, which VXLAN packets over IPv4 cannot reach. Of this host's processes, only
+the daemon may send such packets to this host, as it does with ICMP errors (hosts/pathlimits.py).
 
 ``too_big``: tells the daemon of ICMP errors that lower one of the host's path MTUs, which the tunnel shares
 (hosts/narrowpaths.py). The NFLOG group's number is the VXLAN port, so each cluster on a host has its own.
@@ -218,6 +219,7 @@ _INET = """\
 	}
 
 	chain m_vxlan {
+		iif "lo" meta priority PATH_PROBE accept
 		iif "lo" goto m_stranger
 		ip saddr @m_members4 accept
 		iifname "TUNNEL*" accept

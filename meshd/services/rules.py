@@ -33,7 +33,7 @@ import functools
 import re
 
 from meshd.model import HostId, text_mac
-from meshd.plan import names
+from meshd.plan import clamp, names
 from meshd.plan.elements import SetSpec
 from meshd.plan.rulesets import OnAttach, Ruleset
 from meshd.plan.served import SERVICES_MAC, entry_mac
@@ -72,6 +72,7 @@ _BRIDGE = """\
 	}
 
 	chain m_to_watched {
+		meta mark & NARROW_BITS == STAYS_BRIDGED accept
 		icmpv6 type { nd-neighbor-solicit, nd-neighbor-advert } accept
 		ether daddr . IPV daddr @m_targetsV \
 ether daddr set ether saddr . IPV saddr map @m_localsV meta pkttype set host accept
@@ -79,7 +80,7 @@ ether daddr set ether saddr . IPV saddr map @m_localsV meta pkttype set host acc
 
 	chain m_routed {
 		type filter hook output priority filter; policy accept;
-		oifname "VXLANS*" goto m_sending
+		oifname "VXLANS*" meta mark & NARROW_BITS != SECOND_PASS goto m_sending
 	}
 
 	chain m_sending {
@@ -271,6 +272,9 @@ def _render(text: str, versions: str = "46") -> str:
     constants = {
         "BRIDGES": names.BRIDGE,
         "PORTS": names.VETH,
+        "NARROW_BITS": f"{clamp.SECOND_PASS_MASK:#x}",
+        "SECOND_PASS": f"{clamp.SECOND_PASS:#x}",
+        "STAYS_BRIDGED": f"{clamp.STAYS_BRIDGED:#x}",
         "VXLANS": names.VXLAN,
         "HEALTH_CHECK": names.HEALTH_CHECK,
         "CHECK_MARK": f"{names.OWN_MARKS[0]:#x}",

@@ -4,6 +4,7 @@ A network's MTU is never adjusted: it stays as its record specifies. node/pathmt
 """
 
 from collections.abc import Callable, Collection, Mapping
+from typing import NamedTuple
 
 import msgspec
 
@@ -23,6 +24,27 @@ class Mismatch(msgspec.Struct, frozen=True):
     text: str
 
 
+class Limit(NamedTuple):
+    """What a narrow path means for the packets of one network."""
+
+    room: int  # the size of the largest container packet that fits
+    encrypted: bool
+    fragments: bool  # a larger packet can cross the path in fragments of the tunnel's packet
+
+    @property
+    def needs_errors(self) -> bool:
+        """Whether the VXLAN device refuses larger packets. WireGuard fragments them instead, if it can."""
+        return not (self.encrypted and self.fragments)
+
+
+def limit_of(network: Network, vtep: bytes, path_mtu: int, *, fragments: bool = True) -> Limit:
+    """Return a network's limit on a path from the address ``vtep``, which may carry IP ``fragments``."""
+    encrypted = is_encrypted(network)
+    room = path_mtu - overlay_overhead(path_mtu, vtep, encrypted=encrypted)
+    # The kernel fragments WireGuard's packets, but VXLAN's only over IPv4.
+    return Limit(room, encrypted, fragments and (encrypted or len(vtep) == 4))
+
+
 def mismatches(
     me: HostId,
     alive: Collection[HostId],
@@ -31,11 +53,13 @@ def mismatches(
     paths: Mapping[HostId, int],
     name_of: Callable[[HostId], str],
     elsewhere: int = 0,
+    drop_fragments: Collection[HostId] = (),
 ) -> list[Mismatch]:
     """List the MTU problems between this host and other live hosts, in a stable order.
 
     ``paths`` holds the path MTU to each host for which it has been measured. ``elsewhere`` is the smallest
     path MTU that other hosts have measured, or 0. The advised MTU fits all of these paths.
+    ``drop_fragments`` holds the hosts whose paths carry no IP fragments.
     """
     mine = hosts.get(me)
     if mine is None:
@@ -48,24 +72,41 @@ def mismatches(
     def needs(network: Network) -> int:
         return overlay_needs(network.mtu, mine.vtep, encrypted=is_encrypted(network))
 
-    largest = max(overlays, key=lambda network: (needs(network), network.name))
-    mtu, name, needed, encrypted = largest.mtu, largest.name, needs(largest), is_encrypted(largest)
-    takers = "VXLAN and WireGuard" if encrypted else "VXLAN"
-    v6 = any(":" in subnet.cidr for subnet in largest.subnets)
     here = name_of(me)
-    measured = sorted((name_of(host), paths[host]) for host in alive if host in paths)
-    least = min([elsewhere or needed, *(carried for _, carried in measured)])
-    for there, carried in measured:
-        if carried < needed:
-            room = least - overlay_overhead(least, mine.vtep, encrypted=encrypted)
-            fitting = f"--mtu {room}" + (" and without IPv6" if v6 and room < MTU_MIN_V6 else "")
-            text = (
-                f"the path from {here} to {there} carries {carried} bytes, but network {name} needs "
-                f"{needed} (mtu {mtu} and {needed - mtu} for {takers}): TCP is clamped to fit, but large "
-                f"UDP datagrams may be lost; raise the path's MTU, or recreate the network with {fitting}"
-            )
-            found.append(Mismatch("narrow", (here, there), carried, needed, text))
+    measured = sorted((name_of(host), host) for host in alive if host in paths)
+    most = max(map(needs, overlays))
+    least = min([elsewhere or most, *(paths[host] for _, host in measured)])
+    for there, host in measured:
+        if (carried := paths[host]) >= most:
+            continue
+        limits = [
+            (limit_of(each, mine.vtep, carried, fragments=host not in drop_fragments), each)
+            for each in overlays
+            if needs(each) > carried
+        ]
+        limit, worst = max(limits, key=lambda each: (_loses_ipv6(*each), needs(each[1]), each[1].name))
+        needed, takers = needs(worst), "VXLAN and WireGuard" if limit.encrypted else "VXLAN"
+        room = limit_of(worst, mine.vtep, least).room
+        fitting = f"--mtu {room}" + (" and without IPv6" if _has_ipv6(worst) and room < MTU_MIN_V6 else "")
+        effect = "a large UDP datagram may be lost until its sender has adapted"
+        if _loses_ipv6(limit, worst):
+            effect = f"other IPv6 packets of more than {limit.room} bytes are lost"
+        text = (
+            f"the path from {here} to {there} carries {carried} bytes, but network {worst.name} needs "
+            f"{needed} (mtu {worst.mtu} and {needed - worst.mtu} for {takers}): TCP is clamped to fit, but "
+            f"{effect}; raise the path's MTU, or recreate the network with {fitting}"
+        )
+        found.append(Mismatch("narrow", (here, there), carried, needed, text))
     return found
+
+
+def _has_ipv6(network: Network) -> bool:
+    return any(":" in subnet.cidr for subnet in network.subnets)
+
+
+def _loses_ipv6(limit: Limit, network: Network) -> bool:
+    """Return whether IPv6 packets can neither shrink enough nor cross the path in fragments."""
+    return _has_ipv6(network) and limit.room < MTU_MIN_V6 and not limit.fragments
 
 
 def _differ(

@@ -14,7 +14,7 @@ NFULNL_MSG_PACKET, NFULNL_MSG_CONFIG = 0, 1
 NFULA_CFG_CMD, NFULA_CFG_MODE, NFULA_CFG_NLBUFSIZ, NFULA_CFG_TIMEOUT = 1, 2, 3, 4
 NFULNL_CFG_CMD_BIND, NFULNL_COPY_PACKET = 1, 2
 NFULA_IFINDEX_INDEV, NFULA_IFINDEX_OUTDEV, NFULA_IFINDEX_PHYSINDEV, NFULA_IFINDEX_PHYSOUTDEV = 4, 5, 6, 7
-NFULA_PAYLOAD, NFULA_PREFIX = 9, 10
+NFULA_PAYLOAD, NFULA_PREFIX, NFULA_L2HDR = 9, 10, 21
 
 _RECEIVE_BYTES = 8 << 20
 _BATCH_BYTES = 8192
@@ -29,6 +29,7 @@ class Logged(NamedTuple):
     came_from: int  # the index of the bridge port or other device, or 0
     goes_to: int
     packet: bytes  # the start of the packet, from its IP header
+    link_header: bytes = b""  # the Ethernet header, if the rule is in the bridge family
 
 
 class PacketLog:
@@ -74,4 +75,5 @@ def parse(chunks: Iterable[bytes]) -> Iterator[Logged]:
         came_from = said.get(NFULA_IFINDEX_PHYSINDEV) or said.get(NFULA_IFINDEX_INDEV, b"")
         goes_to = said.get(NFULA_IFINDEX_PHYSOUTDEV) or said.get(NFULA_IFINDEX_OUTDEV, b"")
         first, last = (int.from_bytes(each, "big") for each in (came_from, goes_to))
-        yield Logged(frames.text(said.get(NFULA_PREFIX)), first, last, said.get(NFULA_PAYLOAD, b""))
+        packet, link_header = said.get(NFULA_PAYLOAD, b""), said.get(NFULA_L2HDR, b"")
+        yield Logged(frames.text(said.get(NFULA_PREFIX)), first, last, packet, link_header)

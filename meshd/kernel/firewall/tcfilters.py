@@ -25,7 +25,6 @@ CLSACT_HANDLE, TC_H_CLSACT = 0xFFFF0000, 0xFFFFFFF1
 
 _TCMSG = struct.Struct("=BxxxiIII")  # family, ifindex, handle, parent, info
 _PARENTS: dict[Hook, int] = {"ingress": 0xFFFFFFF2, "egress": 0xFFFFFFF3}
-_INFO = PREFERENCE << 16 | socket.htons(ETH_P_ALL)
 _GONE = (errno.ENOENT, errno.ENODEV)
 
 
@@ -53,7 +52,8 @@ def read(link: Netlink, devices: Mapping[str, int]) -> dict[Slot, bytes]:
     filters = {}
     for name, index in devices.items():
         for hook, parent in _PARENTS.items() if index in with_clsact else ():
-            asked = frames.request(RTM_GETTFILTER, frames.DUMP, _TCMSG.pack(0, index, 0, parent, _INFO))
+            which = _TCMSG.pack(0, index, 0, parent, _info(PREFERENCE))
+            asked = frames.request(RTM_GETTFILTER, frames.DUMP, which)
             for head, found in frames.parse(link.dump(asked), RTM_NEWTFILTER, _TCMSG):
                 program = frames.within(found, TCA_OPTIONS).get(TCA_BPF_OPS)
                 if program and frames.text(found.get(TCA_KIND)) == "bpf":
@@ -65,10 +65,10 @@ def put(link: Netlink, filters: Mapping[Slot, bytes], index: Mapping[str, int]) 
     """Add or atomically replace filters, and return the kernel's refusals. Raises KernelError."""
     devices = [*{slot.device for slot in filters}]
     # Wait for these answers: on a device with an ``ingress`` qdisc, an egress filter would land at ingress.
-    errors = dict(zip(devices, link.transact([_clsact(index[name]) for name in devices]), strict=True))
+    errors = dict(zip(devices, link.transact([clsact(index[name]) for name in devices]), strict=True))
     outcome = {slot: errors[slot.device] for slot in filters}
     ready = [slot for slot, error in outcome.items() if error is None]
-    answers = link.transact([_filter(slot, index[slot.device], filters[slot]) for slot in ready])
+    answers = link.transact([addition(slot, index[slot.device], filters[slot]) for slot in ready])
     outcome.update(zip(ready, answers, strict=True))
     return {slot: error for slot, error in outcome.items() if error is not None}
 
@@ -79,8 +79,8 @@ def delete(link: Netlink, slots: list[Slot], index: Mapping[str, int]) -> dict[S
     The qdisc stays, because other programs may use it too, and it costs nothing without filters.
     """
     # Linux 6.1 refuses to delete a filter whose program is too large for the event that reports it.
-    link.transact([_filter(slot, index[slot.device], PASS) for slot in slots])
-    asked = [frames.request(RTM_DELTFILTER, frames.ACK, _head(slot, index[slot.device])) for slot in slots]
+    link.transact([addition(slot, index[slot.device], PASS) for slot in slots])
+    asked = [deletion(slot, index[slot.device]) for slot in slots]
     answers = zip(slots, link.transact(asked), strict=True)
     return {slot: error for slot, error in answers if error is not None and error.errno not in _GONE}
 
@@ -90,7 +90,7 @@ def delete_qdiscs(link: Netlink, indices: Iterable[int]) -> None:
     link.transact([frames.request(RTM_DELQDISC, frames.ACK, _qdisc(index)) for index in indices])
 
 
-def _clsact(index: int) -> bytes:
+def clsact(index: int) -> bytes:
     """Pack a request that adds a clsact qdisc. It succeeds if the device already has one."""
     return frames.request(RTM_NEWQDISC, frames.ACK | frames.CREATE, _qdisc(index))
 
@@ -99,13 +99,26 @@ def _qdisc(index: int) -> bytes:
     return _TCMSG.pack(0, index, CLSACT_HANDLE, TC_H_CLSACT, 0) + frames.string(TCA_KIND, "clsact")
 
 
-def _head(slot: Slot, index: int) -> bytes:
-    return _TCMSG.pack(0, index, slot.handle, _PARENTS[slot.hook], _INFO) + frames.string(TCA_KIND, "bpf")
+def _info(preference: int) -> int:
+    return preference << 16 | socket.htons(ETH_P_ALL)
 
 
-def _filter(slot: Slot, index: int, program: bytes) -> bytes:
+def _head(slot: Slot, index: int, preference: int) -> bytes:
+    head = _TCMSG.pack(0, index, slot.handle, _PARENTS[slot.hook], _info(preference))
+    return head + frames.string(TCA_KIND, "bpf")
+
+
+def deletion(slot: Slot, index: int, preference: int = PREFERENCE) -> bytes:
+    """Pack a request that deletes a filter."""
+    return frames.request(RTM_DELTFILTER, frames.ACK, _head(slot, index, preference))
+
+
+def addition(
+    slot: Slot, index: int, program: bytes, preference: int = PREFERENCE, actions: bytes = b""
+) -> bytes:
+    """Pack a request that adds or replaces a filter. Without ``actions``, the program returns the verdict."""
     options = frames.attribute(TCA_BPF_OPS_LEN, struct.pack("=H", len(program) // INSTRUCTION.size))
     options += frames.attribute(TCA_BPF_OPS, program)
-    options += frames.u32(TCA_BPF_FLAGS, ACT_DIRECT) + frames.u32(TCA_BPF_FLAGS_GEN, SKIP_HW)
-    body = _head(slot, index) + frames.nested(TCA_OPTIONS, options)
+    options += (actions or frames.u32(TCA_BPF_FLAGS, ACT_DIRECT)) + frames.u32(TCA_BPF_FLAGS_GEN, SKIP_HW)
+    body = _head(slot, index, preference) + frames.nested(TCA_OPTIONS, options)
     return frames.request(RTM_NEWTFILTER, frames.ACK | frames.CREATE | frames.REPLACE, body)

@@ -16,6 +16,7 @@ from meshd.plan.objects import Route
 
 # The default metric of our routes. It is an unusual number, so that we never replace another program's route.
 ROUTE_METRIC = 7947
+LIMIT_METRIC = ROUTE_METRIC - 1  # of the routes for narrow paths, which tunnelroutes.py maintains
 
 RTM_NEWROUTE, RTM_DELROUTE, RTM_GETROUTE = 24, 25, 26
 RTA_DST, RTA_OIF, RTA_GATEWAY, RTA_PRIORITY, RTA_PREFSRC, RTA_MULTIPATH, RTA_TABLE = 1, 4, 5, 6, 7, 9, 15
@@ -46,14 +47,15 @@ def unicast(ip: bytes, bits: int, protocol: int, *, on_link: bool) -> bytes:
     )
 
 
-def _message(kind: int, flags: int, route: Route, index: Mapping[str, int]) -> bytes:
+def _message(kind: int, flags: int, route: Route, index: Mapping[str, int], mtu: int = 0) -> bytes:
     body = unicast(route.ip, route.prefix or 8 * len(route.ip), ROUTE_PROTOCOL, on_link=not route.via)
     body += frames.attribute(RTA_DST, route.ip) + frames.u32(RTA_OIF, index[route.dev])
     body += frames.u32(RTA_PRIORITY, route.metric or ROUTE_METRIC)
     if route.table:
         body += frames.u32(RTA_TABLE, route.table)
-    body += frames.attribute(RTA_GATEWAY if route.via else RTA_PREFSRC, route.via or route.source)
-    return frames.request(kind, flags, body + (locked_mtu() if route.locked else b""))
+    if route.via or route.source:
+        body += frames.attribute(RTA_GATEWAY if route.via else RTA_PREFSRC, route.via or route.source)
+    return frames.request(kind, flags, body + (locked_mtu(mtu) if route.locked else b""))
 
 
 def locked_mtu(mtu: int = 0) -> bytes:
@@ -61,9 +63,9 @@ def locked_mtu(mtu: int = 0) -> bytes:
     return frames.attribute(RTA_METRICS, frames.u32(RTAX_LOCK, 1 << RTAX_MTU) + frames.u32(RTAX_MTU, mtu))
 
 
-def put(routes: Iterable[Route], index: Mapping[str, int]) -> list[bytes]:
-    """Pack create-or-replace requests."""
-    return [_message(RTM_NEWROUTE, frames.CREATE | frames.REPLACE, route, index) for route in routes]
+def put(routes: Iterable[Route], index: Mapping[str, int], mtu: int = 0) -> list[bytes]:
+    """Pack create-or-replace requests. Locked routes get ``mtu``, or by default their device's MTU."""
+    return [_message(RTM_NEWROUTE, frames.CREATE | frames.REPLACE, route, index, mtu) for route in routes]
 
 
 def delete(routes: Iterable[Route], index: Mapping[str, int]) -> list[bytes]:

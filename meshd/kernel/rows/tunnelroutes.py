@@ -1,21 +1,28 @@
 """Routes that set the MTU of the tunnel to single peers, whatever path MTU the kernel has learned.
 
 Each route is a copy of the host's own route to a peer, with a locked MTU. Only VXLAN and WireGuard packets
-use it. The VXLAN device answers a larger packet with an ICMP error, as a router would. If that is not
-possible, the kernel fragments the outer IPv4 packet, because a locked MTU clears the don't-fragment bit.
+use it, and gossip, which tests whether the path carries fragments. The VXLAN device answers a larger packet
+with an ICMP error, as a router would. If that is not possible, the kernel fragments the outer IPv4 packet,
+because a locked MTU clears the don't-fragment bit.
+
+WireGuard fragments its packets over both IP versions. If the path drops fragments, a route to the peer's
+tunnel address limits the packets that enter WireGuard, so that the VXLAN device returns errors there too.
 """
 
 import errno
 import socket
 import struct
-from collections.abc import Iterable, Mapping
+from collections.abc import Container, Iterable, Mapping
+
+import msgspec
 
 from meshd.config import ROUTE_PROTOCOL
 from meshd.errors import KernelError
-from meshd.kernel import failures
+from meshd.kernel import failures, interfaces
 from meshd.kernel.netlink import frames, netlink
 from meshd.kernel.rows import hostroutes, rules
 from meshd.kernel.rows.hostroutes import (
+    LIMIT_METRIC,
     RTA_DST,
     RTA_GATEWAY,
     RTA_METRICS,
@@ -24,6 +31,9 @@ from meshd.kernel.rows.hostroutes import (
     RTAX_MTU,
     RTMSG,
 )
+from meshd.plan.names import NAME_TABLE
+from meshd.plan.objects import Route
+from meshd.plan.tunnel import LOCAL_TABLE
 
 FIRST_TABLE = 79_500_000  # a cluster's routing table is this number plus its VXLAN port
 
@@ -60,10 +70,11 @@ class TunnelRoutes:
         entries = self._look_up(source, limited, RTM_F_FIB_MATCH)
         return {peer: limited[peer] for peer, entry in entries.items() if _mtu(entry) != limited[peer]}
 
-    def ensure(self, source: bytes, mtus: Mapping[bytes, int], wireguard_port: int = 0) -> None:
+    def ensure(self, source: bytes, mtus: Mapping[bytes, int], source_ports: Iterable[int] = ()) -> None:
         """Give the tunnels to these peers these MTUs, and delete all other routes.
 
-        A smaller MTU on the host's own route is kept. A peer gets no route if the host has none to it.
+        VXLAN packets use the routes, and so do datagrams from ``source_ports``. A smaller MTU on the host's
+        own route is kept. A peer gets no route if the host has none to it.
         """
         held = {route.ip: route for route in self._read()}
         entries = self._look_up(source, mtus, RTM_F_FIB_MATCH)
@@ -78,14 +89,42 @@ class TunnelRoutes:
         wanted_rules: set[Rule] = set()
         if ways:
             wanted_rules.add((frames.family(source), _ANY_PORT, _PORTS.pack(self._port, self._port)))
-        if ways and wireguard_port:
-            wanted_rules.add((frames.family(source), _PORTS.pack(wireguard_port, wireguard_port), _ANY_PORT))
+            wanted_rules |= {(frames.family(source), _PORTS.pack(n, n), _ANY_PORT) for n in source_ports if n}
         found = self._rules()
         # A tunnel's cached IPv6 route survives a new route in another table, but not a change of the rules.
         kept = set() if ways.keys() - held.keys() else found & wanted_rules
         requests += [self._rule(rules.RTM_DELRULE, rule) for rule in found - kept]
         requests += [self._rule(rules.RTM_NEWRULE, rule) for rule in wanted_rules - kept]
         failures.check("route that sets a tunnel's MTU", self._link.transact(requests), _IGNORED)
+
+    def limited(self) -> dict[Route, int]:
+        """Return the routes that ``limit`` has added, of any cluster, with their MTUs."""
+        devices = interfaces.names()
+        return {
+            Route(devices.get(route.devices[0], ""), route.ip, b"", table=table): route.mtu
+            for family in _FAMILIES
+            for table in (LOCAL_TABLE, NAME_TABLE)
+            for route in hostroutes.read(self._link, family, table, ROUTE_PROTOCOL)
+            if route.metric == LIMIT_METRIC and route.devices
+        }
+
+    def limit(self, mtus: Mapping[Route, int], ours: Container[str]) -> None:
+        """Add these routes to single addresses, and delete other such routes of the devices in ``ours``.
+
+        They take precedence over meshd's ordinary routes. A route whose device is missing or down is skipped.
+        """
+        held, requests = self.limited(), []
+        index = {name: number for number, name in interfaces.names().items()}
+        for route in held.keys() | mtus.keys():
+            full = msgspec.structs.replace(route, metric=LIMIT_METRIC, locked=route in mtus)
+            if route.dev not in index or route.dev not in ours or held.get(route) == mtus.get(route):
+                continue
+            if route in mtus:
+                requests += hostroutes.put([full], index, mtus[route])
+            else:
+                requests += hostroutes.delete([full], index)
+        ignored = (*_IGNORED, errno.ENODEV, errno.ENETDOWN)
+        failures.check("route that sets an MTU for a narrow path", self._link.transact(requests), ignored)
 
     def _read(self) -> list[hostroutes.RouteInfo]:
         return [route for family in _FAMILIES for route in hostroutes.read(self._link, family, self._table)]

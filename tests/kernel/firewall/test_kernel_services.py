@@ -1,68 +1,100 @@
 """The planned devices and rules of services carry packets. It needs no daemon, so it is quick in a guest."""
 
 import ipaddress
-import subprocess
+import itertools
+import re
+import socket
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, contextmanager
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
 
 from meshctl.lab import wires
+from meshctl.lab.host import wait_for
+from meshd.hosts.pathlimits import PathLimits
 from meshd.kernel.devices.links import PeerSpec
+from meshd.kernel.firewall import nflog
 from meshd.kernel.namespace import Namespace
-from meshd.model import Attachment, Endpoint, HostFacts, Network, Service, Subnet
+from meshd.model import Address, Attachment, Endpoint, HostFacts, Network, Service, Subnet
+from meshd.monitor import frames
 from meshd.plan import desired, names
 from meshd.plan.changes.diff import diff
 from meshd.plan.objects import Kernel, Link
 from meshd.plan.served import Served
 from meshd.plan.view import View
 from meshd.services.balancer import Balancer
+from meshd.services.liveness import Liveness, probe_frame
+from meshd.services.ports.rules import HALF_CLOSED_S, Tables
+from meshd.services.resets import Refused
 from meshd.services.table import ServiceTable
 from meshd.state.endpoints import EndpointIndex
+from meshd.state.pathcheck import limit_of
 from tests.support import nfts, sockets
 from tests.support.lab_services import PROTOCOLS, br_netfilter_modes
-from tests.support.sockets import Server, ask
+from tests.support.sockets import ANSWER_S, SILENCE_S, Server, ask, connect, exchange, socket_in
+from tests.support.uplinks import CLIENT, SECOND, second_uplink, sh
 
 NET, HOSTS = b"n" * 16, {b"a" * 16: 1, b"b" * 16: 2}
 SUBNETS = (Subnet("10.5.0.0/24", "10.5.0.1"), Subnet("fd05::/64", "fd05::1"))
 SERVICE, BACKEND, CALLER = ([f"10.5.0.{last}", f"fd05::{last}"] for last in (2, 3, 4))
+NARROW = 1400
 
 
 def packed(*ips):
     return tuple(ipaddress.ip_address(ip).packed for ip in ips)
 
 
-def program(ns, me, network, endpoints, settings):
-    """Write a host's desired state into its namespace. This moves the calling thread there."""
-    with Path("/run/netns", ns).open("rb") as there:
-        assert sockets.libc.setns(there.fileno(), sockets.CLONE_NEWNET) == 0
-    hosts = {id_: HostFacts(f"h{n}", *packed(wires.address(n)), 4789, 1500) for id_, n in HOSTS.items()}
+FACTS = {id_: HostFacts(f"h{n}", *packed(wires.address(n)), 4789, 1500) for id_, n in HOSTS.items()}
+
+
+class Host:
+    """A host's namespace, with a thread inside it that stands for the daemon."""
+
+    def __init__(self, stack, ns):
+        self.ns, self.balancer, self.served, self._tables = ns, None, None, {}
+        self._thread = stack.enter_context(ThreadPoolExecutor(1))
+        with Path("/run/netns", ns).open("rb") as there:
+            assert self.call(sockets.libc.setns, there.fileno(), sockets.CLONE_NEWNET) == 0
+        self.kernel = stack.enter_context(self.call(Namespace))
+
+    def call(self, function, *arguments):
+        return self._thread.submit(function, *arguments).result()
+
+    def write(self, ruleset):
+        """Write a ruleset's changes, and return its tables."""
+        if ruleset not in self._tables:
+            self._tables[ruleset] = self.call(self.kernel.tables_of, ruleset)
+        self.call(self._tables[ruleset].change, ruleset.take_changes())
+        return self._tables[ruleset]
+
+
+def program(host, me, network, endpoints, settings):
+    """Write a host's desired state into its namespace."""
     table, served = ServiceTable({NET: network}, endpoints), Served()
-    balancer = Balancer(me, table, served, {NET: network}, endpoints)
-    balancer.set_hosts(hosts)
+    host.served = served
+    host.balancer = balancer = Balancer(me, table, served, {NET: network}, endpoints)
+    balancer.set_hosts(FACTS)
     table.listeners.append(balancer.refresh)
     service = Service(NET, "web", 2, packed(*SERVICE), me, **settings)
     table.service_changed(NET, b"s" * 16, service)
     local = {id_: each for id_, each in endpoints.items() if each.host == me}
     attachments = {id_: Attachment("", 1, "", "eth0", names.veth(id_), names.peer(id_)) for id_ in local}
     view = View(
-        me, "0" * 8, {NET: network}, endpoints, hosts, attachments, 4789, 7947,
+        me, "0" * 8, {NET: network}, endpoints, FACTS, attachments, 4789, 7947,
         services=served.services, served=served.networks,
     )  # fmt: skip
     peers = {names.veth(id_): PeerSpec(names.peer(id_), each.mac, 1450) for id_, each in local.items()}
-    with Namespace() as kernel:
-        wanted = desired.desired(view)
-        presumed = Kernel(links={name: Link(name, "veth", "", 0, up=False) for name in peers})
-        assert list(kernel.apply(diff(wanted, presumed, deletions=False), peers)) == []
-        for ruleset in balancer.rulesets:
-            kernel.tables_of(ruleset).change(ruleset.take_changes())
-        kernel.route_within({names.bridge(NET)} if network.internal else set(), set())
+    presumed = Kernel(links={name: Link(name, "veth", "", 0, up=False) for name in peers})
+    steps = diff(desired.desired(view), presumed, deletions=False)
+    assert list(host.call(host.kernel.apply, steps, peers)) == []
+    for ruleset in balancer.rulesets:
+        host.write(ruleset)
+    host.call(host.kernel.route_within, {names.bridge(NET)} if network.internal else set(), set())
     for version, server in zip(("-4", "-6"), names.NAME_SERVERS, strict=True):  # the name server's own rule
-        subprocess.run(
-            ["ip", version, "rule", "add", "from", server, "lookup", str(names.NAME_TABLE)], check=True
-        )
+        wires.ip("-n", host.ns, version, "rule", "add", "from", server, "lookup", str(names.NAME_TABLE))
 
 
 @pytest.mark.guest
@@ -78,7 +110,9 @@ def test_a_published_service_answers_on_every_host_with_a_newer_nft(monkeypatch,
     check_calls("pooled")
 
 
-def check_calls(kind):
+@contextmanager
+def two_hosts(kind):
+    """Yield hosts with a service. Its backend is on the first, and a caller on the second."""
     lab, (first, second) = wires.new_id(), HOSTS
     driver = "bridge" if kind == "bridge" else "overlay"
     network = Network("blue", driver, SUBNETS, vni=7, mtu=1450, internal=kind == "internal")
@@ -99,9 +133,9 @@ def check_calls(kind):
     with ExitStack() as stack:
         stack.callback(wires.remove, lab)
         wires.make_lan(lab, 2)
-        for host in {each.host for each in endpoints.values()}:
-            with ThreadPoolExecutor(1) as thread:
-                thread.submit(program, spaces[host], host, network, endpoints, settings).result()
+        hosts = {id_: Host(stack, ns) for id_, ns in spaces.items()}
+        for id_ in {each.host for each in endpoints.values()}:
+            program(hosts[id_], id_, network, endpoints, settings)
         web, caller = (wires.make_container(lab, each.name) for each in endpoints.values())
         for (id_, each), ns, ips in zip(endpoints.items(), (web, caller), (BACKEND, CALLER), strict=True):
             device = names.peer(id_)
@@ -109,18 +143,147 @@ def check_calls(kind):
             addresses = [f"addr add {ips[0]}/24 dev {device}", f"addr add {ips[1]}/64 dev {device} nodad"]
             routes = [f"route add default via {subnet.gateway}" for subnet in SUBNETS]
             wires.batch(ns, [f"link set {device} up", *addresses, *routes])
-        stack.enter_context(closing(Server(web, "web")))
+        server = stack.enter_context(closing(Server(web, "web")))
+        yield SimpleNamespace(
+            hosts=[*hosts.values()], network=network, published=published, web=web, caller=caller,
+            macs=[each.mac for each in endpoints.values()], lan=wires.lan_namespace(lab), id=lab,
+            container=partial(wires.make_container, lab), endpoints=endpoints, stack=stack, server=server,
+        )  # fmt: skip
+
+
+def check_calls(kind):
+    with two_hosts(kind) as lab:
         for ip in SERVICE:
-            assert [ask(caller, ip, 81, protocol) for protocol in PROTOCOLS] == ["ConnectionRefusedError"] * 2
-        calls = [(caller, ip, 80, own) for ip, own in zip(SERVICE, CALLER, strict=True)]
-        calls += [(web, ip, 80, ip) for ip in SERVICE]
-        for number, version in ((1, 4), (1, 6), (2, 4), (2, 6)) if published else ():
+            assert [ask(lab.caller, ip, 81, each) for each in PROTOCOLS] == ["ConnectionRefusedError"] * 2
+        calls = [(lab.caller, ip, 80, own) for ip, own in zip(SERVICE, CALLER, strict=True)]
+        calls += [(lab.web, ip, 80, ip) for ip in SERVICE]
+        for number, version in ((1, 4), (1, 6), (2, 4), (2, 6)) if lab.published else ():
             client = wires.address(wires.GATEWAY_NUMBER, version)
-            calls.append((wires.lan_namespace(lab), wires.address(number, version), 8080, client))
-        for on in br_netfilter_modes(
-            SimpleNamespace(hosts=[SimpleNamespace(ns=ns) for ns in spaces.values()])
-        ):
+            calls.append((lab.lan, wires.address(number, version), 8080, client))
+        for on in br_netfilter_modes(lab):
             print(f"br_netfilter: {on}")
             for ns, ip, port, seen in calls:
                 for protocol in PROTOCOLS:
                     assert ask(ns, ip, port, protocol) == ("web", seen), (ns, ip, protocol)
+
+
+@pytest.fixture
+def lab():
+    with two_hosts("overlay") as made:
+        yield made
+
+
+def ways_from_second_host(lab):
+    """Return (namespace, address, port) for its container and for clients of its published port."""
+    published = [(lab.lan, wires.address(2, version), 8080) for version in (4, 6)]
+    return [(lab.caller, ip, 80) for ip in SERVICE] + published
+
+
+def add_port_tables(host):
+    tables = Tables()
+    tables.put("web", NET, published=True)
+    for ruleset in tables.rulesets:
+        host.write(ruleset)
+
+
+@pytest.mark.guest
+def test_a_half_closed_connection_keeps_its_conntrack_entry_for_hours(lab):
+    host = lab.hosts[1]
+    add_port_tables(host)
+    with ExitStack() as stack:
+        lab.server.close()
+        listener = stack.enter_context(socket_in(lab.web, "::"))  # it never closes its side
+        listener.bind(("::", 8000))
+        listener.listen()
+        opened = [stack.enter_context(connect(*way)) for way in ways_from_second_host(lab)]
+        for connection in opened:
+            connection.shutdown(socket.SHUT_WR)
+
+        def timeouts():
+            tracked = wires.ip("netns", "exec", host.ns, "cat", "/proc/net/nf_conntrack")
+            return [int(each) for each in re.findall(r"(\d+) CLOSE_WAIT", tracked)]
+
+        wait_for("the connections to be half-closed", ANSWER_S, lambda: len(timeouts()) == len(opened))
+        assert min(timeouts()) > HALF_CLOSED_S / 2
+
+
+@pytest.mark.guest
+def test_a_remote_backend_answers_on_a_second_uplink_without_a_route_to_the_client(lab):
+    private, entry = lab.hosts
+    add_port_tables(entry)
+    private.call(private.kernel.route_back, private.balancer.return_paths.marks, set())
+    sh(private.ns, "ip route del default; ip -6 route del default; sysctl -qw net.ipv4.conf.all.rp_filter=1")
+    with second_uplink(lab, entry) as far:
+        for on in br_netfilter_modes(lab):
+            for ip, client in zip(SECOND, CLIENT, strict=True):
+                assert [ask(far, ip, 8080, each) for each in PROTOCOLS] == [("web", client)] * 2, (on, ip)
+        private.call(private.kernel.route_back, {}, {names.bridge(NET)})
+        assert ask(far, SECOND[0], 8080, seconds=SILENCE_S) == "TimeoutError"
+
+
+@pytest.mark.guest
+def test_a_backend_answers_liveness_probes_and_its_frames_are_counted(lab):
+    host, (backend, caller) = lab.hosts[1], lab.macs
+    rules = Liveness(None, SimpleNamespace(listeners=[])).ruleset
+    rules.put(None, {rules.key("doubted", backend): b""})
+    tables = host.write(rules)
+
+    def heard():
+        return sum(each.packets for each in host.call(tables.counters, "heard").values())
+
+    for ip in packed(*BACKEND):
+        before, frame = heard(), probe_frame(caller, backend, ip)
+        host.call(
+            frames.send_frame, wires.address(2), Address(wires.address(1), 4789), lab.network.vni, frame
+        )
+        wait_for("the backend's answer", ANSWER_S, lambda before=before: heard() > before)
+
+
+@pytest.mark.guest
+def test_connections_to_a_backend_that_is_gone_are_reset(lab):
+    host = lab.hosts[1]
+    with ExitStack() as stack:
+        opened = [stack.enter_context(connect(*way)) for way in ways_from_second_host(lab)]
+        found = host.call(host.kernel.redirected_tcp, {*packed(*BACKEND)})
+        Refused(host.balancer.rules).add(found, 0.0)
+        host.write(host.balancer.rules)
+        host.call(host.kernel.forget_tcp, found)
+        for connection in opened:
+            with pytest.raises(ConnectionResetError):
+                exchange(connection)
+    assert [ask(*way)[0] for way in ways_from_second_host(lab)] == ["web"] * 4
+
+
+@pytest.mark.guest
+def test_senders_adapt_to_a_narrow_path_that_drops_fragments(lab):
+    own_ways = [(lab.hosts[1].ns, wires.address(2, version), 8080) for version in (4, 6)]
+    ways = ways_from_second_host(lab) + own_ways + [(lab.caller, ip, 8000) for ip in BACKEND]
+    opened = {way: lab.stack.enter_context(connect(*way)) for way in ways}
+    limit, daemons = limit_of(lab.network, bytes(4), NARROW, fragments=False), []
+    for host, (me, peer) in zip(lab.hosts, itertools.permutations(HOSTS), strict=True):
+        own, other = packed(wires.address(HOSTS[me]), wires.address(HOSTS[peer]))
+        host.call(host.kernel.tunnel_routes.ensure, own, {other: NARROW})
+        host.call(host.kernel.second_pass, {NET}, ())
+        records = {"endpoints": lab.endpoints, "networks": {NET: lab.network}, "hosts": {me: FACTS[me]}}
+        settings = SimpleNamespace(vxlan=SimpleNamespace(port=4789))
+        limits = PathLimits(SimpleNamespace(me=me, settings=settings, served=host.served, **records))
+        limits.replace({(peer, NET): limit})
+        host.write(limits.ruleset)
+        host.call(host.kernel.tunnel_routes.limit, limits.routes(), {names.bridge(NET)})
+        daemons.append((host, limits, lab.stack.enter_context(closing(host.call(nflog.PacketLog, 4789)))))
+
+    def answered(way, size):
+        for host, limits, log in daemons:
+            host.call(limits.refuse, [each for each in nflog.parse(log.take()) if each.prefix])
+        return ask(*way, "udp", size=size, seconds=0.05)[0] == "web"
+
+    drops = (f"meta length > {NARROW}", "ip frag-off & 0x3fff != 0")
+    rules = "; ".join(f"iifname {{ p1, p2 }} oifname {{ p1, p2 }} {each} drop" for each in drops)
+    sh(lab.lan, f"nft 'table bridge line {{ chain f {{ type filter hook forward priority 0; {rules}; }}; }}'")
+    for way, connection in opened.items():
+        assert exchange(connection, 20_000)[0] == "web", way
+    for on in br_netfilter_modes(lab):
+        for way, size in itertools.product(ways, (3000, 1400)):
+            for ns in (way[0], lab.web):
+                sh(ns, "ip route flush cache; ip -6 route flush cache")
+            wait_for(f"{size} bytes on {way}, br_netfilter {on}", ANSWER_S, partial(answered, way, size))

@@ -7,6 +7,9 @@ import pytest
 from meshd.kernel.namespace import Namespace
 from meshd.plan import clamp
 from meshd.plan.firewall import render
+from meshd.plan.objects import Route
+from meshd.plan.tunnel import LOCAL_TABLE
+from meshd.state.pathcheck import Limit
 from tests.kernel.layout import ip
 
 
@@ -45,10 +48,36 @@ def test_only_tunnel_packets_get_the_mtu_and_they_follow_the_hosts_route(netns, 
 
 
 @pytest.mark.guest
-def test_the_kernel_accepts_the_rules_for_narrow_paths(netns):
-    netns.run(
-        "nft", "-f", "-", input=render(gossip_port=7947, vxlan_port=4789) + clamp.ruleset().text("clamp")
-    )
+@pytest.mark.parametrize(("stem", "bits"), [("10.1.0.", 24), ("fd01::", 80)])
+def test_packets_for_one_address_get_an_mtu(netns, stem, bits):
+    netns.run("ip", "-batch", "-", input=f"""
+        link add name a up type veth peer name b
+        link set dev b up
+        route add {stem}0/{bits} dev a table local
+    """)  # fmt: skip
+    with closing(netns.call(Namespace)) as kernel:
+        routes, route = kernel.tunnel_routes, Route("a", ip(f"{stem}2"), b"", table=LOCAL_TABLE)
+        for mtu in (1328, 1200):
+            netns.call(routes.limit, {route: mtu}, {"a"})
+            assert f"mtu lock {mtu}" in netns.run("ip", "route", "get", f"{stem}2").stdout
+            assert netns.call(routes.limited) == {route: mtu}
+        assert "mtu" not in netns.run("ip", "route", "get", f"{stem}3").stdout
+        netns.call(routes.limit, {}, {"b"})
+        assert netns.call(routes.limited), "the route may be another cluster's"
+        netns.call(routes.limit, {}, {"a"})
+    assert "mtu" not in netns.run("ip", "route", "get", f"{stem}2").stdout
+
+
+@pytest.mark.guest
+def test_the_rules_for_narrow_paths_load_again_from_a_saved_ruleset(netns, make_netns):
+    rules, rebooted = clamp.ruleset(4789), make_netns()
+    for encrypted in (False, True):
+        rules.put(encrypted, clamp.elements(rules, b"\x02mac42", "mv1", Limit(1350, encrypted, False)))
+    with closing(netns.call(Namespace)) as kernel:
+        netns.call(netns.call(kernel.tables_of, rules).change, rules.take_changes())
+    netns.run("nft", "-f", "-", input=render(gossip_port=7947, vxlan_port=4789))
     listed = netns.run("nft", "list", "ruleset").stdout
     assert "log group 4789" in listed
-    assert "map @m_mss4" in listed
+    rebooted.run("nft", "-f", "-", input=listed)
+    with closing(rebooted.call(Namespace)) as kernel:
+        assert rebooted.call(rebooted.call(kernel.tables_of, rules).held) == rules.wanted()

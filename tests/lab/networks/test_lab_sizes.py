@@ -1,7 +1,12 @@
 """TCP and UDP of every size around the MTU boundaries, on wide and narrow paths, directly and through services."""
 
 import json
+import re
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager, suppress
+from functools import partial
+from pprint import pformat
 from typing import NamedTuple
 
 import pytest
@@ -10,21 +15,24 @@ from meshctl.errors import Failed
 from meshctl.lab import wires
 from meshctl.lab.cluster import Lab
 from meshctl.lab.host import wait_for
+from meshd.kernel.rows.hostroutes import LIMIT_METRIC
 from meshd.kernel.rows.tunnelroutes import FIRST_TABLE
 from tests.ethtool import ETHTOOL_SGSO, ETHTOOL_STSO
 from tests.lab import wireguard
 from tests.lab.labtools import Attached, switch
-from tests.support.lab_services import PUBLISHED, Site, br_netfilter_modes
+from tests.support.lab_services import PUBLISHED, Site, br_netfilter_modes, set_br_netfilter
 from tests.support.sockets import SILENCE_S, Server, ask, connect, exchange
 
 pytestmark = pytest.mark.long
 
 NETWORKS = {"plain": (), "encrypted": ("--encrypted",), "hosted": ("--host-access",)}
 WIDE, NARROW = 1500, 1400
+ROOMY = 1440  # a narrow path that leaves every network the 1,280 bytes that IPv6 needs
 OVERHEADS = (0, 50, 70, 130, 142, 150, 158)  # of VXLAN and WireGuard with its padding, on both underlays
-BOUNDARIES = sorted({576, 1280, *(path - overhead for path in (WIDE, NARROW) for overhead in OVERHEADS)})
+BOUNDARIES = sorted(
+    {576, 1280, *(path - overhead for path in (WIDE, ROOMY, NARROW) for overhead in OVERHEADS)}
+)
 LARGE = (3000, 20_000)  # several fragments or segments
-FITS = 1150  # a payload that fits the narrow path with any overhead
 NOTICED_S, LEARNED_S = 90.0, 15.0
 
 
@@ -51,6 +59,8 @@ class Scene(NamedTuple):
     lab: Lab
     flows: dict[str, list[Flow]]  # by network
     spaces: list[str]  # all namespaces
+    site: Site
+    attach: Callable
 
 
 @pytest.fixture(scope="module", params=[4, 6], ids=["underlay4", "underlay6"])
@@ -76,7 +86,7 @@ def scene(request, tmp_path_factory):
             wait_for(f"{flow} to work", NOTICED_S, lambda flow=flow: answered(flow, "udp", 1, SILENCE_S))
         for host in lab.hosts:
             wait_for("the paths to be measured", NOTICED_S, lambda host=host: measured(host) == [WIDE] * 2)
-        yield Scene(lab, flows, spaces)
+        yield Scene(lab, flows, spaces, site, attach)
 
 
 def populate(lab, site, attach, network, port):
@@ -86,16 +96,20 @@ def populate(lab, site, attach, network, port):
     for host in lab.hosts:
         host.wait_network(network)
     caller, own_port = attach(one, network), port + 100
+    bystander = site.backend(two, network, label="app=none")  # the hosts only bridge its packets
     backend = site.backend(two, network, *(f"--publish={own_port}:8000/{each}" for each in ("tcp", "udp")))
     service = site.create(network, published=[each.replace("8080", str(port)) for each in PUBLISHED])
     flows = []
-    for version, ip, service_ip in zip((4, 6), (backend.v4, backend.v6), service["ips"], strict=True):
+    for version, service_ip in zip((4, 6), service["ips"], strict=True):
+        ip, other_ip = (each.v4 if version == 4 else each.v6 for each in (backend, bystander))
         first, second, third = (wires.address(host.number, version) for host in lab.hosts)
         flows += [
-            Flow("container to container", caller.ns, ip, 8000, True),
+            Flow("container to container", caller.ns, other_ip, 8000, True),
+            Flow("container to backend", caller.ns, ip, 8000, True),
             Flow("container to service", caller.ns, service_ip, 80, True),
             Flow("container to another host's process", caller.ns, third, 8000, False),
             Flow("LAN to published service", lab.lan, first, port, False),
+            Flow("LAN to published service on the third host", lab.lan, third, port, False),
             Flow("entry host to published service", one.ns, first, port, False),
             Flow("backend's host to published service", two.ns, first, port, False),
             Flow("third host to published service", three.ns, first, port, False),
@@ -115,13 +129,13 @@ def answered(flow, protocol, size, seconds=10.0):
     return isinstance(ask(flow.ns, flow.ip, flow.port, protocol, size=size, seconds=seconds), tuple)
 
 
-def forget_path_mtus(scene):
-    for ns in scene.spaces:
-        for version in ("-4", "-6"):
-            wires.ip("-n", ns, version, "route", "flush", "cache")
+def forget_path_mtus(scene, *only):
+    for ns in only or scene.spaces:
+        wires.set_sysctls(ns, {"ipv4/route/flush": "1"})
+        wires.ip("-n", ns, "-6", "route", "flush", "cache")
 
 
-def lost_sizes(flows, protocol, *, learning=False, up_to=LARGE[-1]):
+def lost_sizes(flows, protocol, *, learning=False, sizes=()):
     """Return each flow's first size that gets no answer. A ``learning`` sender may lose some datagrams."""
 
     def passes(flow, size):
@@ -133,9 +147,11 @@ def lost_sizes(flows, protocol, *, learning=False, up_to=LARGE[-1]):
         return False
 
     def first_lost(flow):
-        return next((size for size in flow.sizes(protocol) if size <= up_to and not passes(flow, size)), 0)
+        return next((size for size in sizes or flow.sizes(protocol) if not passes(flow, size)), 0)
 
-    return {(flow.name, flow.ip): size for flow in flows if (size := first_lost(flow))}
+    with ThreadPoolExecutor(len(flows) if learning else 1) as threads:  # each loss costs a timeout
+        found = zip(flows, threads.map(first_lost, flows), strict=True)
+        return {(flow.name, flow.ip): size for flow, size in found if size}
 
 
 def tunnel_mtus(host):
@@ -148,12 +164,26 @@ def is_clamping(host):
     return "meshd_clamp" in host.run("nft", "list", "tables").stdout
 
 
+def limits_wireguard(host):
+    return any(" dev mw" in line for line in limiting_routes(host))
+
+
+def limiting_routes(host):
+    shown = wires.ip("-n", host.ns, "route", "show", "table", "all")
+    return [line for line in shown.splitlines() if f" metric {LIMIT_METRIC} " in line]
+
+
+def has_filters(host):
+    devices = json.loads(wires.ip("-n", host.ns, "-j", "link", "show", "type", "vxlan"))
+    return any(host.run("tc", "filter", "show", "dev", each["ifname"], "egress").stdout for each in devices)
+
+
 @contextmanager
-def narrow(scene, *, fragments):
+def narrow(scene, mtu, *, fragments):
     """Make the LAN silently drop large packets between host1 and host2, and wait until both have adapted."""
     lab = scene.lab
     drops = [
-        f"meta length > {NARROW}",
+        f"meta length > {mtu}",
         *([] if fragments else ["ip frag-off & 0x3fff != 0", "exthdr frag exists"]),
     ]
     rules = "; ".join(f'iifname {{ "p1", "p2" }} oifname {{ "p1", "p2" }} {drop} drop' for drop in drops)
@@ -165,16 +195,17 @@ def narrow(scene, *, fragments):
         for host in lab.hosts[:2]:
             host.json("reload")
         for host in lab.hosts[:2]:
-            wait_for("the tunnel to shrink", NOTICED_S, lambda host=host: NARROW in tunnel_mtus(host))
+            wait_for("the tunnel to shrink", NOTICED_S, lambda host=host: mtu in tunnel_mtus(host))
+            if not fragments:
+                wait_for("the loss of fragments to be noticed", NOTICED_S, partial(limits_wireguard, host))
             host.wait_in_sync()
         yield
     finally:
         wires.ip(*nft, "delete table bridge line")
         forget_path_mtus(scene)
         for host in lab.hosts[:2]:
-            wait_for(
-                "the tunnel to widen", NOTICED_S, lambda h=host: not tunnel_mtus(h) and not is_clamping(h)
-            )
+            signs = (tunnel_mtus, is_clamping, limiting_routes, has_filters)
+            wait_for("the tunnel to widen", NOTICED_S, lambda h=host, s=signs: not any(sign(h) for sign in s))
         forget_path_mtus(scene)
 
 
@@ -203,32 +234,67 @@ def test_every_size_passes_a_wide_path_and_leaves_the_tunnels_whole(scene, netwo
         assert not any(map(is_clamping, lab.hosts))
 
 
-def assert_udp_passes(scene, network, *, fragments, br_netfilter):
-    """Check all sizes where meshd can carry them (docs/dataplane.md), and elsewhere those that fit the path."""
-    flows = in_tunnel(scene.flows[network])
-    assert lost_sizes(flows, "udp", learning=True, up_to=FITS) == {}, network
-    if scene.lab.underlay == 4 and not br_netfilter and (fragments or network != "encrypted"):
-        carried = [flow for flow in flows if network == "encrypted" or "service" not in flow.name]
-        assert lost_sizes(carried, "udp", learning=True) == {}, network
-
-
-@pytest.mark.parametrize("fragments", [True, False], ids=["fragments", "no-fragments"])
-def test_a_narrow_path_carries_all_tcp_and_most_udp(scene, fragments):
-    with narrow(scene, fragments=fragments):
+@pytest.mark.parametrize(("mtu", "fragments"), [(NARROW, True), (ROOMY, False)], ids=["fragments", "whole"])
+def test_every_size_passes_a_narrow_path(scene, mtu, fragments):
+    lost = {}
+    with narrow(scene, mtu, fragments=fragments):
         for on in br_netfilter_modes(scene.lab):
             for network, flows in scene.flows.items():
-                forget_path_mtus(scene)
-                assert lost_sizes(in_tunnel(flows), "tcp") == {}, (on, network)
-                assert_udp_passes(scene, network, fragments=fragments, br_netfilter=on)
+                # In the last two rounds, a sender's very first datagram is already in fragments.
+                for protocol, sizes in (("tcp", ()), ("udp", ()), ("udp", LARGE[:1]), ("udp", LARGE[1:])):
+                    forget_path_mtus(scene)
+                    found = lost_sizes(in_tunnel(flows), protocol, learning=protocol == "udp", sizes=sizes)
+                    lost |= {(on, network, protocol, *flow): size for flow, size in found.items()}
+    assert not lost, pformat(lost, width=120)
 
 
-def test_an_open_connection_and_a_restarted_daemon_adapt_to_a_narrow_path(scene):
-    host, flow = scene.lab.hosts[0], scene.flows["plain"][0]
-    with connect(flow.ns, flow.ip, flow.port, seconds=60) as connection, narrow(scene, fragments=False):
-        assert exchange(connection, LARGE[1])
+def test_status_reports_the_ipv6_packets_that_cannot_cross_and_its_remedy_works(scene):
+    """IPv6 senders never go below 1,280 bytes, and here the encrypted network has less room than that."""
+    lab, flows = scene.lab, in_tunnel(scene.flows["encrypted"])
+    one, two, _ = lab.hosts
+    flows4, flows6 = ([flow for flow in flows if flow.ipv6 == ipv6] for ipv6 in (False, True))
+    with narrow(scene, NARROW, fragments=False):
+        said = r"network encrypted .* IPv6 packets of more than (\d+) bytes are lost.* --mtu (\d+) and without IPv6"
+        room, advised = re.search(said, one.meshctl("status").stdout).groups()
+        assert lost_sizes(flows, "tcp") == {}
+        assert lost_sizes(flows4, "udp", learning=True) == {}
+        assert lost_sizes(flows6, "udp", sizes=[int(room) - 48]) == {}
+        assert not answered(flows6[0], "udp", int(room) - 47, SILENCE_S)
+
+        one.json("network", "create", "fitting", "--encrypted", "--mtu", advised)
+        two.wait_network("fitting")
+        caller, backend = scene.attach(one, "fitting"), scene.site.backend(two, "fitting")
+        flow = Flow("container to container", caller.ns, backend.v4, 8000, True)
+        wait_for("the new network to work", NOTICED_S, lambda: answered(flow, "udp", 1, SILENCE_S))
+        assert lost_sizes([flow], "udp") == {}
+
+
+@pytest.mark.parametrize("br_netfilter", [False, True], ids=["plain-bridge", "br_netfilter"])
+def test_open_connections_adapt_when_the_path_narrows(scene, br_netfilter):
+    set_br_netfilter(scene.lab, br_netfilter)
+    forget_path_mtus(scene)
+    flows = [flow for each in scene.flows.values() for flow in in_tunnel(each)]
+    with ExitStack() as stack:
+        opened = {
+            flow: stack.enter_context(connect(flow.ns, flow.ip, flow.port, seconds=30)) for flow in flows
+        }
+        stack.enter_context(narrow(scene, ROOMY, fragments=False))
+        for flow, connection in opened.items():
+            forget_path_mtus(scene, flow.ns)
+            try:
+                exchange(connection, LARGE[1])
+            except OSError as error:
+                pytest.fail(f"{flow}: {error!r}")
+
+
+def test_a_restarted_daemon_keeps_the_limits_of_a_narrow_path(scene):
+    host = scene.lab.hosts[0]
+    with narrow(scene, ROOMY, fragments=False):
+        before = tunnel_mtus(host), limits_wireguard(host)
         host.stop()
         host.start()
         host.wait_in_sync()
-        assert NARROW in tunnel_mtus(host)
+        assert (tunnel_mtus(host), limits_wireguard(host)) == before
         assert is_clamping(host)
         assert lost_sizes(direct(scene), "tcp") == {}
+        assert lost_sizes(direct(scene), "udp", learning=True, sizes=LARGE) == {}

@@ -6,6 +6,11 @@ import pytest
 import trio
 
 from meshd.hosts.narrowpaths import PEERS_PER_ROUND, NarrowPaths
+from meshd.networks.networks import create_network
+from meshd.node.pathmtu import Path
+from meshd.plan.served import entry_mac
+from meshd.state.networks.request import NetworkRequest
+from tests.support.world import World
 
 
 @pytest.mark.parametrize(("peers", "expected"), [(2, 26), (PEERS_PER_ROUND + 1, 3)])
@@ -21,6 +26,7 @@ async def test_a_large_cluster_batches_path_changes_but_not_icmp_errors(
 
     cluster = SimpleNamespace(
         me=0,
+        settings=SimpleNamespace(vxlan=SimpleNamespace(port=4789)),
         hosts={0: SimpleNamespace(underlay_mtu=1500, vtep=bytes(4))},
         node=SimpleNamespace(paths=dict.fromkeys(range(peers), SimpleNamespace(mtu=1400))),
         reconciler=SimpleNamespace(in_kernel_thread=nothing_held),
@@ -37,3 +43,20 @@ async def test_a_large_cluster_batches_path_changes_but_not_icmp_errors(
     paths.received([b"\x45" + bytes(47)])
     await trio.sleep(0.01)
     assert len(rounds) == expected + 1
+
+
+async def test_only_networks_in_use_on_this_host_make_a_path_narrow():
+    host, other = World(2).hosts
+    written = []
+    host.kernel.tunnel_routes = SimpleNamespace(
+        learned=lambda *_: {}, limit=lambda *_: None, ensure=lambda _, mtus, __: written.append(mtus)
+    )
+    host.kernel.second_pass = lambda *_: None
+    host.node.paths[other.me] = Path(other.me, 1400, 1500)
+    blue, paths = await create_network(host, NetworkRequest("blue")), NarrowPaths(host)
+    await paths.look()
+    assert (written, paths.ruleset.wanted()) == ([{}], {})
+    host.networks_in_use = lambda: {blue.id}
+    await paths.look()
+    assert written[-1] == {host.hosts[other.me].vtep: 1400}
+    assert paths.ruleset.key("limited", entry_mac(other.me)) in paths.ruleset.wanted()

@@ -25,6 +25,7 @@ class Wire:
         self.random = Random(seed)
         self.carries = dict.fromkeys(peers, 1500)
         self.silent = set()
+        self.fragments = True
         self.lost = 0.0
         self.sent = []
         self.changed = []
@@ -42,7 +43,8 @@ class Wire:
             while probes := self.paths.take_probes():
                 for probe in probes:
                     self.sent.append((self.now, probe.peer, probe.size))
-                    passes = probe.size <= self.carries[probe.peer] and probe.peer not in self.silent
+                    fits = self.fragments if probe.fragmented else probe.size <= self.carries[probe.peer]
+                    passes = fits and probe.peer not in self.silent
                     if passes and self.random.random() >= self.lost:
                         self.paths.answered(probe.peer, probe.nonce, self.now)
             self.changed += self.paths.take_changed()
@@ -111,6 +113,15 @@ def test_a_path_known_to_be_narrow_is_not_searched_again():
     again = wire.sizes()
     assert {*again} == {1500, MTU_MIN_V4, 1234, 1235}
     assert len(again) <= 2 * (3 * MTU_PROBE_TRIES + 2)
+
+
+def test_a_narrow_path_is_tested_for_fragments_again_and_again():
+    wire = Wire(PEER)
+    wire.carries[PEER] = 1400
+    for fragments in (False, True, False):
+        wire.fragments = fragments
+        wire.run(2 * SEARCH_S)
+        assert wire.paths.paths[PEER] == Path(PEER, 1400, 1500, fragments)
 
 
 def test_a_narrow_path_is_tried_again_soon_so_that_its_alarm_ends_when_it_is_mended():

@@ -17,12 +17,14 @@ def network(name="blue", mtu=1450, driver="overlay", v6=False, **more):
 BLUE = network()
 
 
-def check(*, mtus=(1500, 1500, 1500), paths=(1500, 1500), networks=(BLUE,), alive=(A, B, C), v6=False):
+def check(
+    *, mtus=(1500, 1500, 1500), paths=(1500, 1500), networks=(BLUE,), alive=(A, B, C), v6=False, whole=()
+):
     vtep = bytes(16 if v6 else 4)
     hosts = {id_: HostFacts(NAMES[id_], vtep, 4789, mtu) for id_, mtu in zip((A, B, C), mtus, strict=True)}
     measured = {id_: mtu for id_, mtu in zip((B, C), paths, strict=True) if mtu}
     by_id = {n.name.encode() * 4: n for n in networks}
-    return mismatches(A, alive, hosts, by_id, measured, NAMES.__getitem__)
+    return mismatches(A, alive, hosts, by_id, measured, NAMES.__getitem__, drop_fragments=whole)
 
 
 def test_nothing_is_wrong_where_all_paths_carry_what_the_networks_need():
@@ -41,7 +43,7 @@ def test_a_narrow_path_is_told_with_both_names_and_the_numbers():
     )
     assert found.text == (
         "the path from host1 to host3 carries 1499 bytes, but network blue needs 1500 (mtu 1450 and 50 for "
-        "VXLAN): TCP is clamped to fit, but large UDP datagrams may be lost; "
+        "VXLAN): TCP is clamped to fit, but a large UDP datagram may be lost until its sender has adapted; "
         "raise the path's MTU, or recreate the network with --mtu 1449"
     )
 
@@ -65,6 +67,23 @@ def test_an_encrypted_network_needs_room_for_wireguard_too():
     (found,) = check(paths=(1499, 1500), networks=(network(mtu=1400), encrypted))
     assert "network red needs 1500 (mtu 1370 and 130 for VXLAN and WireGuard)" in found.text
     assert found.text.endswith("--mtu 1354")
+
+
+@pytest.mark.parametrize(
+    ("carried", "v6", "whole", "lost_above"),
+    [(1400, False, (), 0), (1400, False, (B,), 1258), (1420, False, (B,), 0), (1400, True, (), 0)],
+)
+def test_ipv6_that_can_neither_shrink_nor_be_fragmented_is_reported(carried, v6, whole, lost_above):
+    encrypted = network("red", mtu=1300, v6=True, options={"encrypted": "yes"})
+    (found,) = check(paths=(carried, 9000), networks=(network(), encrypted), v6=v6, whole=whole)
+    assert (f"IPv6 packets of more than {lost_above} bytes are lost" in found.text) == bool(lost_above)
+    assert ("network red" in found.text) == bool(lost_above)
+
+
+def test_vxlan_over_ipv6_loses_such_packets_even_if_the_path_carries_fragments():
+    (found,) = check(paths=(1340, 9000), networks=(network(v6=True),), v6=True)
+    assert "IPv6 packets of more than 1270 bytes are lost" in found.text
+    assert found.text.endswith("--mtu 1270 and without IPv6")
 
 
 def test_over_ipv6_vxlan_takes_more():

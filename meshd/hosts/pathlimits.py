@@ -1,0 +1,128 @@
+"""Applies the limits of narrow paths (narrowpaths.py) to the endpoints and entry MACs behind them."""
+
+import socket
+import struct
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+
+from meshd.config import MTU_MIN_V6
+from meshd.errors import KernelError
+from meshd.kernel import interfaces
+from meshd.kernel.firewall.nflog import Logged
+from meshd.model import Address, EndpointId, HostId, NetworkId
+from meshd.monitor import frames
+from meshd.plan import clamp, names
+from meshd.plan.elements import Elements
+from meshd.plan.objects import Route
+from meshd.plan.served import entry_mac
+from meshd.plan.tunnel import LOCAL_TABLE
+from meshd.runtime.cluster import Cluster
+from meshd.state.pathcheck import Limit
+
+Limits = Mapping[tuple[HostId, NetworkId], Limit]
+Target = tuple[str, bytes]  # a VXLAN device, and a MAC behind it
+
+QUOTED_BYTES = 72  # enough for the longest IPv4 header, or for the IPv6 header, and the ports
+
+
+class PathLimits:
+    """Keeps the clamping rules' set elements, and sends the ICMP errors that the kernel does not."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self._cluster = cluster
+        self.ruleset = clamp.ruleset(cluster.settings.vxlan.port)
+        self.limits: Limits = {}
+        self._targets: dict[Target, tuple[HostId, NetworkId]] = {}
+        self._clamped: dict[EndpointId, Target] = {}  # the endpoints that have nftables set elements
+
+    def replace(self, limits: Limits) -> None:
+        """Set the limit of each network on each narrow path."""
+        if limits == self.limits and self.ruleset.active:
+            return
+        self.limits, self._targets = limits, {}
+        behind = {id_ for host, network in limits for id_ in self._cluster.endpoints.at(network, host)}
+        for id_ in behind | self._clamped.keys():
+            self.update(id_)
+        # A host forwards published ports of all networks from one MAC, so the smallest MSS counts.
+        entries: Elements = {}
+        for (host, network), limit in sorted(limits.items(), key=lambda each: -each[1].room):
+            device, mac = names.vxlan(network), entry_mac(host)
+            self._targets[device, mac] = host, network
+            entries |= clamp.elements(self.ruleset, mac, device, limit)
+        self.ruleset.put(None, entries)
+
+    def update(self, id_: EndpointId) -> None:
+        """Follow a change of an endpoint."""
+        if (former := self._clamped.pop(id_, None)) is not None:
+            self._targets.pop(former, None)
+        endpoint = self._cluster.endpoints.get(id_)
+        if endpoint is not None and (limit := self.limits.get((endpoint.host, endpoint.network))):
+            device, mac = self._clamped[id_] = names.vxlan(endpoint.network), endpoint.mac
+            self._targets[device, mac] = endpoint.host, endpoint.network
+            self.ruleset.put(id_, clamp.elements(self.ruleset, mac, device, limit))
+        elif former is not None:
+            self.ruleset.put(id_, {})
+
+    def routes(self) -> dict[Route, int]:
+        """Return the MTUs of the routes by which the host forwards packets into narrow paths.
+
+        br_netfilter reassembles a container's datagram, and the host then forgets how small the fragments
+        were. It splits the datagram by its route's MTU instead, whatever the sender has learned.
+        """
+        cluster, found = self._cluster, dict[Route, int]()
+        for (host, id_), limit in self.limits.items():
+            if not limit.needs_errors or id_ not in cluster.served.networks:
+                continue
+            network = cluster.networks[id_]
+            hosted = network.host_access and not network.internal
+            device = names.host(id_) if hosted else names.bridge(id_)
+            is_closed = network.internal or not all(subnet.gateway for subnet in network.subnets)
+            table = names.NAME_TABLE if is_closed and not hosted else LOCAL_TABLE
+            # If br_netfilter translates an IPv4 datagram and bridges it, such a route would silently drop
+            # larger fragments. So IPv4 has none on the bridge, and its fragments are not routed (clamp.py).
+            behind = (cluster.endpoints[each] for each in cluster.endpoints.at(id_, host))
+            ips = [ip for each in behind for ip in each.ips if hosted or len(ip) == 16]
+            # Replies to another host's clients take the route to the service's address (services/rules.py).
+            services = (each for each in cluster.served.services.values() if each.network == id_)
+            ips += [ip for each in services if each.published for ip in each.ips]
+            for ip in ips:
+                route = Route(device, ip, b"", table=table)
+                mtu = limit.room if len(ip) == 4 else max(limit.room, MTU_MIN_V6)
+                found[route] = min(mtu, found.get(route, mtu))
+        return found
+
+    def refuse(self, oversized: Iterable[Logged]) -> None:
+        """Tell the senders of these packets the path's MTU. If that fails, their next packet retries."""
+        cluster = self._cluster
+        with suppress(KernelError, OSError):
+            devices = interfaces.names()
+            for each in oversized:
+                behind = self._targets.get((devices.get(each.goes_to, ""), each.link_header[:6]))
+                if behind and (network := cluster.networks.get(behind[1])) and cluster.me in cluster.hosts:
+                    limit, over_ipv4 = self.limits[behind], len(cluster.hosts[cluster.me].vtep) == 4
+                    here = "127.0.0.1" if over_ipv4 and not limit.encrypted else "::1"
+                    error = too_big(each.link_header, each.packet, limit.room)
+                    frames.send_frame(here, Address(here, cluster.settings.vxlan.port), network.vni, error)
+
+
+def too_big(link_header: bytes, packet: bytes, mtu: int) -> bytes:
+    """Build the frame with the ICMP error about a packet. It appears to come from the packet's destination.
+
+    An IPv6 packet must be a first fragment. It is quoted without its fragment header, which policy rules do
+    not expect there.
+    """
+    back = link_header[6:12] + link_header[:6] + link_header[12:14]
+    if packet[0] >> 4 == 4:
+        message = _summed(struct.pack("!BB4xH", 3, 4, mtu) + packet[:QUOTED_BYTES], 2)
+        header = struct.pack("!BxH4xBB2x", 0x45, 20 + len(message), 64, 1) + packet[16:20] + packet[12:16]
+        return back + _summed(header, 10) + message
+    quoted = (packet[:6] + packet[40:41] + packet[7:40] + packet[48:])[:QUOTED_BYTES]
+    message = struct.pack("!B3xI", 2, max(mtu, MTU_MIN_V6)) + quoted
+    addresses, pseudo = packet[24:40] + packet[8:24], struct.pack("!HH", len(message), socket.IPPROTO_ICMPV6)
+    header = struct.pack("!IHBB", 6 << 28, len(message), socket.IPPROTO_ICMPV6, 64) + addresses
+    return back + header + _summed(message, 2, addresses + pseudo)
+
+
+def _summed(data: bytes, offset: int, pseudo_header: bytes = b"") -> bytes:
+    """Insert the Internet checksum, which is arithmetic modulo 0xFFFF, into data of even length."""
+    return data[:offset] + (-int.from_bytes(pseudo_header + data) % 0xFFFF).to_bytes(2) + data[offset + 2 :]

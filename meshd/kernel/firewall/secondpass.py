@@ -1,0 +1,64 @@
+"""The tc filters that send a VXLAN device's marked frames through its bridge again. plan/clamp.py says why.
+
+The egress filter redirects a frame to the device's own ingress, which is the only redirection that drops the
+frame's route as well as its conntrack entry. The ingress filter then hands the frame to the bridge. Both are
+inert without the nftables rules that set the mark. Layout: linux/tc_act/tc_mirred.h.
+"""
+
+import struct
+from collections.abc import Iterable, Set
+
+from meshd.kernel import failures
+from meshd.kernel.firewall import tcfilters
+from meshd.kernel.netlink import frames
+from meshd.kernel.netlink.netlink import Netlink
+from meshd.model import NetworkId
+from meshd.plan import names
+from meshd.plan.barrier import INSTRUCTION, Hook, Slot
+from meshd.plan.clamp import SECOND_PASS, SECOND_PASS_MASK
+
+PREFERENCE = tcfilters.PREFERENCE + 1  # after the policy barrier
+
+TCA_BPF_ACT, TCA_ACT_KIND, TCA_ACT_OPTIONS, TCA_MIRRED_PARMS = 1, 1, 2, 2
+TC_ACT_STOLEN = 4
+_REDIRECT: dict[Hook, int] = {"egress": 1, "ingress": 3}
+_MIRRED = struct.Struct("=8xi8xiI")  # struct tc_mirred: verdict, kind of redirection, ifindex
+
+_IS_MARKED = b"".join(
+    INSTRUCTION.pack(*each)
+    for each in (
+        (0x20, 0, 0, 0xFFFFF000 + 20),  # load the mark
+        (0x54, 0, 0, SECOND_PASS_MASK),  # and
+        (0x15, 0, 1, SECOND_PASS),  # skip one unless equal
+        (0x06, 0, 0, 0xFFFFFFFF),  # match
+        (0x06, 0, 0, 0),  # no match
+    )
+)
+
+
+def ensure(link: Netlink, wanted: Set[NetworkId], ours: Iterable[NetworkId]) -> None:
+    """Give the ``wanted`` networks the filters, and delete those of the rest of ``ours``. Raises KernelError.
+
+    A network without devices is skipped.
+    """
+    added, deleted = [], []
+    for network in {*wanted, *ours}:
+        name = names.vxlan(network)
+        if not (device := link.index_of(name)):
+            continue
+        ingress, egress = Slot(name, "ingress", 1), Slot(name, "egress", 1)
+        if network not in wanted:
+            deleted += [tcfilters.deletion(slot, device, PREFERENCE) for slot in (egress, ingress)]
+        elif bridge := link.index_of(names.bridge(network)):
+            failures.check("the qdisc for a narrow path", link.transact([tcfilters.clsact(device)]))
+            added += [_filter(ingress, device, "egress", bridge), _filter(egress, device, "ingress", device)]
+    link.transact(deleted)  # most devices never had the filters
+    failures.check("the tc filter for a narrow path, which needs act_mirred", link.transact(added))
+
+
+def _filter(slot: Slot, device: int, hook: Hook, target: int) -> bytes:
+    """Pack a request for the filter that redirects marked frames to a hook of the device ``target``."""
+    parameters = frames.attribute(TCA_MIRRED_PARMS, _MIRRED.pack(TC_ACT_STOLEN, _REDIRECT[hook], target))
+    action = frames.string(TCA_ACT_KIND, "mirred") + frames.nested(TCA_ACT_OPTIONS, parameters)
+    actions = frames.nested(TCA_BPF_ACT, frames.nested(1, action))
+    return tcfilters.addition(slot, device, _IS_MARKED, PREFERENCE, actions)
