@@ -220,9 +220,12 @@ def target(segments: tuple[str, ...], query: Mapping[str, str | int | None]) -> 
 
 
 def refusal(status: int, document: Any) -> Failed:
-    """Convert the daemon's error response, ``{"error", "hint", "lines"}``, to an exception."""
+    """Convert the daemon's error response, ``{"error", "hint", "lines", "choices"}``, to an exception."""
     answer = document if isinstance(document, dict) else {}
     what = str(answer.get("error") or f"meshd answered with status {status}")
     lines = answer.get("lines")
     hint = "\n".join([str(answer.get("hint") or ""), *map(str, lines if isinstance(lines, list) else ())])
-    return ERRORS.get(status, Failed)(what, hint)
+    choices = answer.get("choices")
+    return ERRORS.get(status, Failed)(
+        what, hint, tuple(map(str, choices)) if isinstance(choices, list) else ()
+    )

@@ -10,15 +10,17 @@ class CommandError(Exception):
     """Base class of all expected failures.
 
     ``what`` says what is wrong and what was left unchanged, in one lower-case line without a full stop.
-    ``hint`` says what to do next, and may be empty.
+    ``hint`` says what to do next, and may be empty. ``choices`` are the valid names that the daemon has
+    offered in place of an unknown one.
     """
 
     exit_status = EXIT_FAILED
 
-    def __init__(self, what: str, hint: str = "") -> None:
+    def __init__(self, what: str, hint: str = "", choices: tuple[str, ...] = ()) -> None:
         super().__init__(what)
         self.what = what
         self.hint = hint
+        self.choices = choices
 
 
 class Failed(CommandError):

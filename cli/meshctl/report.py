@@ -76,7 +76,7 @@ def removed(delete: Callable[[], Any]) -> Any:
     try:
         return delete()
     except NotFound as error:
-        meant = f" ({error.hint})" if error.hint.startswith("did you mean") else ""
+        meant = f" ({error.hint})" if error.choices else ""
         note(f"{error.what}: nothing was removed{meant}")
         return {"removed": False}
 

@@ -47,17 +47,22 @@ class WrongMethod(MeshdError):
 
 
 class ErrorBody(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The body of every error response. ``lines`` holds commands or file contents that the hint refers to."""
+    """The body of every error response.
+
+    ``lines`` holds commands or file contents that the hint refers to. ``choices`` holds the valid names that
+    the hint offers in place of an unknown one.
+    """
 
     error: str
     hint: str
     code: str
     lines: list[str] = []
+    choices: list[str] = []
 
 
 def error_response(error: MeshdError) -> Response:
     """Build an error response. Each message is collapsed to one line, even if it quotes a kernel or peer."""
     what, hint, *lines = (" ".join(text.split()) for text in (error.what, error.hint, *error.lines))
     headers = (("Allow", ", ".join(error.allowed)),) if isinstance(error, WrongMethod) else ()
-    body = msgspec.json.encode(ErrorBody(what, hint, error.code, lines)) + b"\n"
+    body = msgspec.json.encode(ErrorBody(what, hint, error.code, lines, [*error.choices])) + b"\n"
     return Response(STATUS.get(error.code, 500), body, headers=headers)

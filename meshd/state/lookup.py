@@ -93,7 +93,7 @@ def resolve(name_or_id: str, networks: NetworkIndex) -> NetworkId:
         return found[0]
     near = difflib.get_close_matches(name_or_id[:QUOTED_MAX_CHARS], shown.values(), n=3)
     hint = f"did you mean {' or '.join(near)}?" if near else "list the networks with: meshctl network ls"
-    raise NotFound(f"no network {name_or_id[:QUOTED_MAX_CHARS]!r}", hint)
+    raise NotFound(f"no network {name_or_id[:QUOTED_MAX_CHARS]!r}", hint, choices=near)
 
 
 def hosts_meant(name_or_id: str, names: Mapping[HostId, str]) -> set[HostId]:

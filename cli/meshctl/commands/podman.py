@@ -114,10 +114,10 @@ def _create(client: Client, request: dict[str, Any]) -> Any:
     try:
         return client.post("networks", body=request)[1]
     except Failed as error:
-        # In the daemon's hint, replace meshctl's flags with the options that podman users can give.
-        if error.what.startswith("unknown option"):
+        # The daemon's hint for an unknown option names meshctl's flags. List podman's options instead.
+        if error.choices:
             more = (*TEXT_OPTIONS, *NUMBER_OPTIONS, *SWITCH_OPTIONS, *LOCAL_OPTIONS)
-            error.hint = ", ".join((error.hint.partition(";")[0], *more))
+            error.hint = f"known: {', '.join((*error.choices, *more))}"
         raise
 
 

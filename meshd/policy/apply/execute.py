@@ -24,7 +24,6 @@ from meshd.policy.apply.context import ApplyContext
 from meshd.policy.apply.order import Step, order
 from meshd.policy.apply.plan import Target
 from meshd.policy.apply.survey import Plan
-from meshd.policy.apply.tables import UNCHANGED
 from meshd.policy.propagation import RECORDS_AT_ONCE, Rollout
 from meshd.services import manage
 from meshd.services.spec import PORTS_MAX, ServiceRequest, ServiceUpdate, Settings
@@ -41,7 +40,7 @@ async def execute(apply_ctx: ApplyContext, plan: Plan) -> list[str]:
         for name, ip in plan.dns_remove:
             await dns.remove(apply_ctx.cluster, name, text_ip(ip))
     except MeshdError as error:
-        error.what = f"{error.what.replace(UNCHANGED, '')}; the file may have been applied in part"
+        error.what = f"{error.cause}; the file may have been applied in part"
         again = "apply the file again to finish; --dry-run shows what is left"
         error.hint = f"{error.hint}; then {again}" if error.hint else again
         raise

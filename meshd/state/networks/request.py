@@ -350,6 +350,7 @@ def _check_options(options: Mapping[str, str], driver: str) -> None:
                 f"unknown option {key[:QUOTED_MAX_CHARS]!r} of {article(driver)} network",
                 f"known: {', '.join(known)}; --mtu, --vni, --internal, --parent and --mode are separate "
                 "flags",
+                choices=[*known],
             )
         if known[key] and value not in known[key]:
             raise BadRequest(f"option {key} cannot be {value[:QUOTED_MAX_CHARS]!r}", " or ".join(known[key]))

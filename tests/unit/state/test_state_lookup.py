@@ -89,7 +89,7 @@ def test_what_is_no_network_is_not_found(text):
 def test_the_hint_names_what_comes_near():
     with pytest.raises(NotFound) as caught:
         resolve("rad", ALL)
-    assert caught.value.hint == "did you mean red?"
+    assert (caught.value.hint, caught.value.choices) == ("did you mean red?", ["red"])
     with pytest.raises(NotFound) as caught:
         resolve("zzzz", ALL)
     assert caught.value.hint == "list the networks with: meshctl network ls"

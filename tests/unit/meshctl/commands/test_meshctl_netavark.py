@@ -103,7 +103,12 @@ def test_options_that_an_existing_network_meets_are_accepted_in_any_spelling(dae
 
 
 def test_an_unknown_option_is_answered_with_podmans_own_spelling(daemon):
-    refusal = {"error": "unknown option 'x'", "hint": "known: vip; --mtu is a flag", "code": "bad-request"}
+    refusal = {
+        "error": "unknown option 'x'",
+        "hint": "known: vip; --mtu is a flag",
+        "choices": ["vip"],
+        "code": "bad-request",
+    }
     daemon.answers |= {"GET /v1/networks/blue": GONE, "POST /v1/networks": (400, refusal)}
     with pytest.raises(Failed) as caught:
         podman.create_network(Client(str(daemon.path)), {"name": "blue", "options": {"x": "1"}})

@@ -58,7 +58,12 @@ def test_a_network_that_is_there_already_is_told_as_at_the_first_time(daemon, me
 
 
 def test_a_network_that_is_gone_already_is_no_error_and_a_typing_mistake_is_told(daemon, meshctl):
-    refusal = {"error": "no network 'bleu'", "hint": "did you mean blue?", "code": "not-found"}
+    refusal = {
+        "error": "no network 'bleu'",
+        "hint": "did you mean blue?",
+        "choices": ["blue"],
+        "code": "not-found",
+    }
     daemon.answers["DELETE /v1/networks/bleu"] = (404, refusal)
     result = meshctl("-o", "json", "network", "rm", "bleu")
     assert (result.exit_code, json.loads(result.stdout)) == (0, {"removed": False})
