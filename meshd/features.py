@@ -83,6 +83,7 @@ def build(cluster: Cluster, seeds: Seeds) -> Features:
         monitor.prober,
     )
     feeds = FeedsFeature(cluster, services.service_table, dns.resolver)
+    kubernetes = KubernetesFeature(cluster)
     policy = PolicyFeature(
         cluster,
         cluster_lock,
@@ -91,8 +92,8 @@ def build(cluster: Cluster, seeds: Seeds) -> Features:
         endpoints.adoption,
         services.ctx,
         services.declarations,
+        kubernetes.verdicts,
     )
-    kubernetes = KubernetesFeature(cluster)
     diagnose = DiagnoseFeature(cluster)
     docker = DockerFeature(
         cluster,

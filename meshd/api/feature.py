@@ -90,6 +90,7 @@ class ApiFeature(Feature):
         self.mtu_watch: MtuWatch = features.hosts.mtu_watch
         self.offload = features.hosts.offload
         self.service_table = features.services.service_table
+        self.pod_enforcer = features.kubernetes.enforcer
         self.served: tuple[Feature, ...] = (self, *features)
         self.metrics_page = MetricsPage(self.served)
 
@@ -99,5 +100,11 @@ class ApiFeature(Feature):
 
     async def _report(self, _: None) -> dict[str, str]:
         return await report.texts(
-            self.cluster, self.resolver, self.mtu_watch, self.offload, self.service_table, self.metrics_page
+            self.cluster,
+            self.resolver,
+            self.mtu_watch,
+            self.offload,
+            self.service_table,
+            self.pod_enforcer,
+            self.metrics_page,
         )

@@ -15,6 +15,7 @@ from meshd.hosts import queries, ringkeys
 from meshd.hosts.checksums import Offload
 from meshd.hosts.mtuwatch import MtuWatch
 from meshd.hosts.views import members
+from meshd.kubernetes.enforcer import PodEnforcer
 from meshd.model import HostId
 from meshd.networks.views import all_networks
 from meshd.runtime.cluster import Cluster
@@ -31,12 +32,13 @@ async def texts(
     mtu_watch: MtuWatch,
     offload: Offload,
     service_table: ServiceTable,
+    pod_enforcer: PodEnforcer,
     metrics_page: MetricsPage,
 ) -> dict[str, str]:
     """Return this host's diagnostic files by name. They omit other hosts' endpoints."""
     here = EndpointFilter(hosts=frozenset({cluster.me}))
     documents: dict[str, object] = {
-        "status": status(cluster, mtu_watch, offload, service_table),
+        "status": status(cluster, mtu_watch, offload, service_table, pod_enforcer),
         "members": members(cluster),
         "networks": all_networks(cluster),
         "diff": await diff(cluster),

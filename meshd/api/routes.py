@@ -17,6 +17,7 @@ from meshd.hosts.checksums import Offload
 from meshd.hosts.mtuwatch import MtuWatch
 from meshd.http.exchange import NDJSON, Response
 from meshd.http.route import SWITCH, Call, Content, Query, Route, json_response
+from meshd.kubernetes.enforcer import PodEnforcer
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.events import Event, EventBus
 from meshd.services.table import ServiceTable
@@ -69,10 +70,15 @@ async def _get_version(call: Call) -> VersionShape:
 
 
 async def _get_status(
-    cluster: Cluster, mtu_watch: MtuWatch, offload: Offload, service_table: ServiceTable, call: Call
+    cluster: Cluster,
+    mtu_watch: MtuWatch,
+    offload: Offload,
+    service_table: ServiceTable,
+    pod_enforcer: PodEnforcer,
+    call: Call,
 ) -> StatusShape:
     """Get a summary of this host, the cluster and current problems."""
-    return status(cluster, mtu_watch, offload, service_table)
+    return status(cluster, mtu_watch, offload, service_table, pod_enforcer)
 
 
 async def _list_events(cluster: Cluster, call: Call) -> Annotated[Response, Content(EventShape, NDJSON)]:

@@ -9,6 +9,9 @@ from meshd.hosts.admission_checks import JoinRefusal, join_refusal
 from meshd.hosts.checksums import Offload
 from meshd.hosts.health import health
 from meshd.hosts.mtuwatch import MtuWatch
+from meshd.kubernetes.enforcer import PodEnforcer
+from meshd.kubernetes.health import NetworkPolicyShape
+from meshd.kubernetes.health import state as network_policy
 from meshd.model import text_id
 from meshd.networks import networks
 from meshd.runtime.cluster import Cluster
@@ -95,10 +98,15 @@ class StatusShape(msgspec.Struct, frozen=True):
     offload: list[OffloadShape]
     encryption: str
     services: int
+    network_policy: NetworkPolicyShape
 
 
 def status(
-    cluster: Cluster, mtu_watch: MtuWatch, offload: Offload, service_table: ServiceTable
+    cluster: Cluster,
+    mtu_watch: MtuWatch,
+    offload: Offload,
+    service_table: ServiceTable,
+    pod_enforcer: PodEnforcer,
 ) -> StatusShape:
     """Summarise this host, the cluster and the kernel."""
     me = cluster.members[cluster.me]
@@ -123,6 +131,7 @@ def status(
         offload=_offload(cluster, offload),
         encryption=cluster.reconciler.tunnels.by,
         services=len(service_table),
+        network_policy=network_policy(pod_enforcer),
     )
 
 

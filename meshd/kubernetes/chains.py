@@ -5,9 +5,12 @@ addresses. br_netfilter passes bridged packets through the same hooks. Conntrack
 the connection: each packet is judged by the current sets, so a connection ends with the rule that allowed it.
 Each paragraph below begins with the names of the chains that it describes, without their prefix ``m_``.
 
-``sent``, ``pass``, ``output``: mark the packets of isolated pods. The bridge table and the tc filters of
-plan/barrier.py drop unmarked frames, such as those with link-local addresses, or all of them if br_netfilter
-or the inet table is missing. ``sent`` runs late, because other programs overwrite the mark.
+``sent``, ``mark``: mark the packets of isolated pods. The bridge table and the tc filters of plan/barrier.py
+drop unmarked frames, such as those with link-local addresses, or all of them if br_netfilter or the inet
+table is missing. ``sent`` runs late, because other rules overwrite the mark. By then, the chain ``uplink`` of
+plan/firewall.py may have changed a reply's source.
+
+``delivered``: meshd's services send a copy of a backend's reply with the pod's MAC, but without its mark.
 
 ``from_node``: the node's packets enter the bridge through its own port. They come from the node's processes,
 which may always call its pods, or were judged when the node routed them.
@@ -21,11 +24,13 @@ numbered *class* (map ``who``), so one pod's change is one set element. The pack
 
 from meshd.plan import barrier, names
 from meshd.plan.elements import PROTOCOLS, SetSpec
-from meshd.policy.chains import BLOCK_PORTS, DENIED_S
+from meshd.plan.firewall import UPLINK_LABEL
+from meshd.policy.chains import BLOCK_PORTS, DENIED_MAX, DENIED_S
 from meshd.policy.words import ADDRESSES, CLASS, IN, NUMBER, OUT, PORT, PROTOCOL, render, words
 
 WAYS = {"ingress": IN, "egress": OUT}
 _FROM_NODE = "0:3c"  # the priority of a packet that has entered the bridge through the node's own port
+_UNMARKED = 0xFFFF_FFFF ^ barrier.POD_IN ^ barrier.POD_OUT
 _DISCOVERY = "icmpv6 type { nd-neighbor-solicit, nd-neighbor-advert }"
 
 
@@ -56,7 +61,7 @@ def _sets() -> dict[str, SetSpec]:
                 f"ports_{way}{version}": inet(address, CLASS, PROTOCOL, NUMBER),  # port 0 stands for all
                 f"blocks_{way}{version}": inet(address, CLASS, PROTOCOL, NUMBER),  # BLOCK_PORTS ports each
                 f"denied_{way}{version}": SetSpec(
-                    "inet", flow, learned=True, counted=True, timeout_s=DENIED_S
+                    "inet", flow, learned=True, counted=True, timeout_s=DENIED_S, size=DENIED_MAX
                 ),
             }
     return sets | barrier.POD_SETS
@@ -66,8 +71,8 @@ SETS = _sets()
 
 _BRIDGE = f"""
 	chain m_from_node {{
-		type filter hook forward priority -10; policy accept;
-		iifname @m_node meta priority set {_FROM_NODE}
+		type filter hook prerouting priority -10; policy accept;
+		iifname @m_node meta priority set {_FROM_NODE} meta mark set meta mark & {_UNMARKED}
 	}}
 
 	chain m_bridged {{
@@ -83,6 +88,7 @@ _BRIDGE = f"""
 
 	chain m_delivered {{
 		type filter hook output priority 10; policy accept;
+		oifname "{names.VXLAN}*" meta mark set meta mark | {barrier.POD_OUT}
 		meta mark & {barrier.POD_IN} == 0 oifname @m_closed_in jump m_unjudged
 	}}
 
@@ -95,9 +101,10 @@ _BRIDGE = f"""
 
 _INET = f"""
 	chain m_sent {{
-		type filter hook prerouting priority 190; policy accept;
+		type filter hook prerouting priority 210; policy accept;
 		ip saddr @m_isolated_out4 meta mark set meta mark | {barrier.POD_OUT}
 		ip6 saddr @m_isolated_out6 meta mark set meta mark | {barrier.POD_OUT}
+		ct label {UPLINK_LABEL} ct direction reply meta mark set meta mark | {barrier.POD_OUT}
 	}}
 
 	chain m_forward {{

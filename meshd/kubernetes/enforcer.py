@@ -3,6 +3,7 @@
 import contextlib
 from collections import Counter
 from collections.abc import AsyncIterator, Iterator
+from functools import cached_property
 from pathlib import Path
 from typing import NamedTuple
 
@@ -51,11 +52,8 @@ class PodEnforcer:
             None  # the Unix time at which the rules were last known to be current
         )
         self.since = 0.0  # the monotonic time at which enforcement was switched on, or the daemon started
-        run_dir = Path(cluster.settings.host.run_dir)
-        self.link = Link(run_dir / protocol.SOCKET, self._wanted, self._receive)
+        self.link = self._new_link()
         self._contact = Contact(None)
-        self._saved = SavedRules(run_dir, self._snapshot)
-        self._marker = Path(cluster.settings.host.state_dir, MARKER)
         self._switching = trio.Lock()
         self._running = trio.CancelScope()
         self._networks: set[NetworkId] = set()  # the pod networks
@@ -146,6 +144,17 @@ class PodEnforcer:
             for endpoint in self._cluster.endpoints.on(id_):
                 self.endpoint_changed(endpoint)
 
+    @cached_property
+    def _saved(self) -> SavedRules:
+        return SavedRules(Path(self._cluster.settings.host.run_dir), self._snapshot)
+
+    @property
+    def _marker(self) -> Path:
+        return Path(self._cluster.settings.host.state_dir, MARKER)
+
+    def _new_link(self) -> Link:
+        return Link(Path(self._cluster.settings.host.run_dir, protocol.SOCKET), self._wanted, self._receive)
+
     @contextlib.contextmanager
     def _attaching(self, id_: EndpointId, endpoint: Endpoint, attachment: Attachment) -> Iterator[None]:
         if self.pods is not None and endpoint.network in self._networks:
@@ -186,7 +195,7 @@ class PodEnforcer:
         pods.on_interface = self._interface_changed
         self._saved.rewrite()
         self._relabel_soon(pods.local())
-        self._running, self.link = trio.CancelScope(), Link(self.link.path, self._wanted, self._receive)
+        self._running, self.link = trio.CancelScope(), self._new_link()
         self._cluster.spawn(self._run, pods, self._running)
 
     def _stop(self) -> None:

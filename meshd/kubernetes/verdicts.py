@@ -139,9 +139,9 @@ class Verdicts:
         return found
 
     def denying(self, flow: history.Flow) -> tuple[str, ...] | None:
-        """Return the policies that deny a flow now, or None if it is allowed or one of its ends is gone."""
+        """Return the policies that deny a flow now, or None if it is allowed."""
         own, other = (flow.source, flow.destination)[:: 1 if flow.direction == "egress" else -1]
-        if self._enforcer.pods is None or self.has_ended(flow) or not (own.ip and other.ip):
+        if self._enforcer.pods is None or not (own.ip and other.ip):
             return None
         ports = selectors.Ports(flow.protocol, flow.port, flow.port)
         side = Side(flow.direction, [text_ip(own.ip)], [text_ip(other.ip)], ports)
@@ -160,7 +160,7 @@ class Verdicts:
             return None
         return Denied(
             device, direction, other, selectors.protocol_name(protocol), int.from_bytes(port), False,
-            usage.packets, max(DENIED_S - usage.expires_s, 0),
+            usage.packets, max(DENIED_S - usage.expires_s, 0), by_other=True,
         )  # fmt: skip
 
     async def _ask(self, network: NetworkId, flows: Sequence[Flows]) -> tuple[list[SideVerdict], set[HostId]]:

@@ -29,6 +29,9 @@ A veth clears the mark, so a container can neither set nor see them.
 POD_IN, POD_OUT = 0x02000000, 0x04000000
 """The same for the rules of Kubernetes NetworkPolicy."""
 
+POD_REPLY = 0x00800000
+"""The bit that vouches for a reply to a pod, or has a pod's own packet refused (policy/kubeproxy.py)."""
+
 ACCEPTED_OUT = "0:37"
 """The packet priority that also stands for JUDGED_OUT, until the packet is about to leave the bridge.
 

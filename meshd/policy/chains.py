@@ -8,6 +8,8 @@ Each paragraph below begins with the names of the chains that it describes, with
 other two run after the host has routed a packet, so the rules see the addresses that the container sees. The
 other chains return if a packet passes. The marks are for the tc filters of plan/barrier.py.
 
+kubeproxy.py explains ``may_defer``, ``late`` and the other rules for Kubernetes networks.
+
 ``stray``: drops the traffic of an isolated endpoint whose bridge port has been renamed, and so is in no set.
 
 ``open``: the short path of bridge ports that are not isolated. Data on a TCP connection needs no lookup,
@@ -41,7 +43,7 @@ from meshd.model import text_mac
 from meshd.plan import barrier, names
 from meshd.plan.elements import SetSpec
 from meshd.plan.served import SERVICES_MAC
-from meshd.policy import masqueraded, portroles, refusal, tracking
+from meshd.policy import kubeproxy, masqueraded, portroles, refusal, tracking
 from meshd.policy.words import (
     ADDRESSES,
     BACK,
@@ -128,6 +130,7 @@ def _sets() -> dict[str, SetSpec]:
             f"denied{version}": _set(PORT, CLASS, address, PROTOCOL, NUMBER)._replace(**denied),  # type: ignore[arg-type]
             f"denied_portless{version}": _set(PORT, CLASS, address, PROTOCOL)._replace(**denied),  # type: ignore[arg-type]
         }
+    sets |= kubeproxy.POLICY_SETS
     return sets | tracking.SETS | refusal.SETS | portroles.SETS | masqueraded.SETS | barrier.SETS
 
 
@@ -144,7 +147,10 @@ _HOOKS = Template("""
 	}
 
 	chain m_sending {
+		meta pkttype host iifname @m_proxied jump m_may_defer
+		meta priority $deferred accept
 		iifname @m_enforced_out meta mark set meta mark | $judged_out
+		meta pkttype host iifname @m_proxied meta mark set meta mark | $judged_out
 		jump m_out
 		meta priority $refused goto m_to_host
 		meta priority set 0:0 meta mark & $judged_out != 0 meta priority set $accepted_out
@@ -163,6 +169,7 @@ _HOOKS = Template("""
 	chain m_routed {
 		type filter hook input priority filter + 20; policy accept;
 		meta priority $accepted_out meta mark set meta mark | $judged_out meta priority set 0:0
+		meta mark & $judged_out == 0 meta pkttype host iifname @m_proxied goto m_late
 	}
 
 	chain m_delivered {
@@ -192,6 +199,7 @@ _HOOKS = Template("""
 
 _WAY = """
 	chain m_$way {
+		[in] $vouched meta l4proto != tcp return
 		meta protocol ip goto m_${way}4
 		meta protocol ip6 goto m_${way}6
 		meta protocol != arp $device @m_enforced_$way drop
@@ -229,8 +237,13 @@ _ROLE = """
 	}
 
 	chain m_ask_$role {
+		[in] $vouched $cls set $passes return
 		$cls set $undecided
-		$cls set $peer map @m_who$v jump m_match_$role
+		[in request] $forwarded goto m_ask_outside_$role
+		[in request] $hairpin jump m_ask_own_$role
+		[out reply] $node jump m_ask_outside_$role
+		[out reply] $cls != $passes $node jump m_ask_own_$role
+		$cls != $passes $cls set $peer map @m_who$v jump m_match_$role
 		$cls $passes return
 		$peer @m_services$v return
 		$cls set 0:$all jump m_match_$role
@@ -272,6 +285,8 @@ _ROLE = """
 	chain m_record_$role {
 		[in request] $flooded $cls 0:$audited goto m_audited_group$v
 		[in request] $flooded goto m_dropped_group$v
+		[in request] $forwarded meta l4proto $ported \
+update @m_denied$v { $device . $cls . $nobody . meta l4proto . $server_port } return
 		meta l4proto $ported update @m_denied$v { $device . $cls . $peer . meta l4proto . $server_port }
 		meta l4proto != $ported update @m_denied_portless$v { $device . $cls . $peer . meta l4proto }
 	}
@@ -290,7 +305,9 @@ def _role(way: str, version: int, opened: str) -> str:
     """Return the chains that judge packets in the direction ``way``, of connections in ``opened``."""
     return render(
         _ROLE,
-        words(way, version, opened) | masqueraded.conditions(way, version),
+        words(way, version, opened)
+        | masqueraded.conditions(way, version)
+        | kubeproxy.conditions(way, version),
         all=f"{ALL_PEERS[version]:x}",
         block=0x10000 - BLOCK_PORTS,
         echo="echo-request" if opened == way else "echo-reply",
@@ -304,13 +321,16 @@ def _role(way: str, version: int, opened: str) -> str:
 
 
 def _bridge_chains() -> str:
-    text = tracking.chains() + refusal.chains() + portroles.chains() + masqueraded.chains()
+    text = (
+        tracking.chains() + refusal.chains() + portroles.chains() + masqueraded.chains() + kubeproxy.chains()
+    )
     text += learned_set("to_services", f"type {PORT} . {PROTOCOL} . {NUMBER}", 1, tracking.BRIEF_MAX)
     text += _HOOKS.substitute(
         vxlans=names.VXLAN,
         services=text_mac(SERVICES_MAC),
         veths=names.VETH,
         refused=REFUSED,
+        deferred=kubeproxy.DEFERRED,
         overflow=OVERFLOW,
         judged_in=barrier.JUDGED_IN,
         judged_out=barrier.JUDGED_OUT,
@@ -322,7 +342,7 @@ def _bridge_chains() -> str:
         for name in ("audited_group", "dropped_group"):
             text += render(_GROUP, said, name=name, key=key, ported=_PORTED)
     for way in BACK:
-        text += render(_WAY, words(way, 4), udp4=words(way, 4)["flow"])
+        text += render(_WAY, words(way, 4) | kubeproxy.conditions(way, 4), udp4=words(way, 4)["flow"])
         for version in VERSIONS:
             text += render(_FIRST, words(way, version) | masqueraded.conditions(way, version))
             text += "".join(_role(way, version, opened) for opened in BACK)

@@ -10,9 +10,8 @@ import trio
 from meshd.hosts import queries
 from meshd.model import NetworkId, text_ip
 from meshd.policy import propagation, requests
-from meshd.policy.domains import DomainRules
-from meshd.policy.flowends import FlowEnds
 from meshd.policy.history import End, Flow, Seen
+from meshd.policy.others import OtherPolicy
 from meshd.policy.peers import Role, endpoint_peer
 from meshd.policy.recorder import AT_ONCE, Recorder
 from meshd.policy.records import Policies
@@ -37,6 +36,9 @@ class DeniedFlow(msgspec.Struct, frozen=True, rename={"source": "from", "destina
     ``remedy`` is the command that would allow the flow. It is empty if no selector fits one of the ends.
     If many outside addresses used the same port, ``from_selector`` or ``to_selector`` is "outside", and
     ``wider_remedy`` is the command that would allow every outside address.
+
+    ``network_policies`` is null, unless Kubernetes NetworkPolicy has denied the flow. It then lists the
+    policies that isolate the pod, as NAMESPACE/NAME, and there is no remedy.
     """
 
     network: str
@@ -55,6 +57,7 @@ class DeniedFlow(msgspec.Struct, frozen=True, rename={"source": "from", "destina
     to_labels: Labels = ()
     first_seen: float | None = None
     last_seen: float | None = None
+    network_policies: tuple[str, ...] | None = None
 
 
 class Denials(msgspec.Struct, frozen=True):
@@ -68,12 +71,15 @@ class Denials(msgspec.Struct, frozen=True):
 QUERY = Query("policy-denied", cast("type[NetworkId | None]", NetworkId | None), Denials)
 
 
-async def collect(cluster: Cluster, policies: Policies, network: NetworkId | None) -> Denials:
+async def collect(
+    cluster: Cluster, policies: Policies, other: OtherPolicy, network: NetworkId | None
+) -> Denials:
     """Collect the denied flows of ``network``, or of all isolated networks.
 
     All hosts are asked, because a host keeps the flows of endpoints that have ended.
     """
     isolated = any(policy.isolations and network in (None, id_) for id_, policy in policies.networks.items())
+    isolated |= any(other.covers(id_) and network in (None, id_) for id_ in cluster.networks)
     hosts = propagation.policy_hosts(cluster) if isolated else set()
     if network is not None and cluster.networks[network].driver == "bridge":
         hosts &= {cluster.me}
@@ -92,7 +98,6 @@ def _rank(flow: DeniedFlow) -> tuple[object, ...]:
 async def answer(
     cluster: Cluster,
     policies: Policies,
-    domain_rules: DomainRules,
     recorder: Recorder,
     wanted: NetworkId | None,
 ) -> Denials:
@@ -107,9 +112,7 @@ async def answer(
     # The IPv4 and IPv6 flows between the same two names compare equal, so their counts are added.
     shown: dict[DeniedFlow, Seen] = {}
     for network, flows in by_network.items():
-        for number, (each, seen) in enumerate(
-            _still_denied(cluster, policies, domain_rules, recorder, network, flows), 1
-        ):
+        for number, (each, seen) in enumerate(_still_denied(cluster, policies, recorder, network, flows), 1):
             if each is not None:
                 shown[each] = seen.plus(shown.get(each))
             if not number % AT_ONCE:
@@ -133,7 +136,6 @@ async def answer(
 def _still_denied(
     cluster: Cluster,
     policies: Policies,
-    domain_rules: DomainRules,
     recorder: Recorder,
     network: NetworkId,
     flows: Sequence[tuple[Flow, Seen]],
@@ -142,10 +144,7 @@ def _still_denied(
     running = (endpoint_peer(cluster.endpoints[id_]) for id_ in cluster.endpoints.on(network))
     ended = [end.peer() for on, end, _ in recorder.history.ended.values() if on == network]
     ended += map(End.peer, {end for flow, _ in flows for end in (flow.source, flow.destination)})
-    suggester, ends = (
-        Suggester(policies.of(network), [*running, *ended]),
-        FlowEnds(cluster, policies, domain_rules),
-    )
+    suggester, ends = (Suggester(policies.of(network), [*running, *ended]), recorder.ends())
     callers: dict[Hashable, set[Labels]] = {}
     outsiders: dict[Hashable, set[bytes | None]] = {}
     for flow, _ in flows:
@@ -155,7 +154,7 @@ def _still_denied(
                 outsiders.setdefault(_own_port(flow), set()).add(end.ip)
     shown, host = cluster.networks.shown(network) or "", cluster.host_name(cluster.me)
     for flow, seen in flows:
-        if not ends.is_denied(flow):
+        if not ends.is_denied(flow, cluster.wall_ms() / 1000 - seen.last):
             yield None, seen
             continue
         source, destination = flow.source, flow.destination
@@ -164,7 +163,9 @@ def _still_denied(
             suggester.caller(source.peer(), callers[_call(flow)]),
             group or suggester.called(destination.peer(), flow.protocol, flow.target),
         )
-        many = len(outsiders.get(_own_port(flow), ())) > CALLERS_MAX
+        if flow.network_policies is not None:
+            exact = "", ""
+        many = flow.network_policies is None and len(outsiders.get(_own_port(flow), ())) > CALLERS_MAX
         wide = tuple(
             str(OUTSIDE) if many and end.role is Role.OUTSIDE else selector
             for end, selector in zip((source, destination), exact, strict=True)
@@ -175,7 +176,7 @@ def _still_denied(
             "audit" if flow.audit else "dropped", flow.direction, host, wide[0], wide[1],
             requests.allow_command(shown, *exact, ports) if all(exact) else "",
             requests.allow_command(shown, wide[0], wide[1], ports) if all(wide) and wide != exact else "",
-            source.labels, () if group else destination.labels,
+            source.labels, () if group else destination.labels, network_policies=flow.network_policies,
         )  # fmt: skip
         yield described, seen
 

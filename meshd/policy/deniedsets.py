@@ -26,6 +26,7 @@ class Denied(NamedTuple):
     packets: int
     idle_s: float  # the time since the last packet
     sender: bytes = b""  # for incoming multicast and broadcast frames, their source MAC
+    by_other: bool = False  # another policy has denied the flow (others.py)
 
 
 def parse_denied(element: Element, usage: Usage) -> Denied:

@@ -143,14 +143,15 @@ class Scene(NamedTuple):
         """Return the matching endpoints and addresses, but only one from each group with equal rights."""
         kinds: dict[object, Party] = {}
         asked = {own: names for (own, _), names in self.resolved.items()}
-        for party in self._all_parties(selector):
+        for party in self.all_parties(selector):
             peer, policy = party.peer, self.policy
             modes = policy.mode(peer, INGRESS), policy.mode(peer, EGRESS)
             selectors = policy.selectors.matching(peer), asked.get(peer.ip)
             kinds.setdefault((peer.role, len(peer.ip), peer.resolver, party.service, selectors, modes), party)
         return [*kinds.values()]
 
-    def _all_parties(self, selector: Selector) -> Iterator[Party]:
+    def all_parties(self, selector: Selector) -> Iterator[Party]:
+        """Yield all matching endpoints, and samples of the other matching addresses."""
         if selector.form is Form.NAME_OR_SERVICE and selector.value in self.policy.services:
             backends = self.policy.services[selector.value].backends
             yield from self._backends(selector.value)

@@ -20,7 +20,9 @@ from meshd.policy.domains import DomainRules
 from meshd.policy.editor import Editor
 from meshd.policy.enforce import Enforcer
 from meshd.policy.handover import Handover
+from meshd.policy.kubeproxy import KubeProxy
 from meshd.policy.ledger import Ledger
+from meshd.policy.others import OtherPolicy
 from meshd.policy.recorder import Recorder
 from meshd.policy.records import Policies
 from meshd.policy.routes import ROUTES
@@ -52,7 +54,9 @@ class PolicyFeature(Feature):
         adoption: Adoption,
         service_ctx: ServiceContext,
         declarations: Declarations,
+        other: OtherPolicy,
     ) -> None:
+        self.other = other
         self.cluster = cluster
         self.adoption = adoption
         self.data_plane = service_ctx.data_plane
@@ -60,7 +64,10 @@ class PolicyFeature(Feature):
         self.editor = Editor(cluster, policies)
         self.enforcer = Enforcer(cluster, policies)
         self.domain_rules = DomainRules(cluster, resolver, static_names, policies)
-        self.recorder = Recorder(cluster, policies, self.enforcer, self.domain_rules)
+        self.recorder = Recorder(cluster, policies, self.enforcer, self.domain_rules, other)
+        self.kube_proxy = KubeProxy(
+            cluster.me, policies, cluster.networks, cluster.endpoints, self.enforcer.tables
+        )
         self.merger = Merger(cluster, service_ctx, cluster_lock, policies, self.editor)
         self.ledger = Ledger(cluster.store, cluster.networks, self.enforcer.tables.lost)
         self.handover = Handover()
@@ -97,6 +104,13 @@ class PolicyFeature(Feature):
             on_record=dict.fromkeys((Kind.NETWORK, Kind.LOCAL_NETWORK), self.ledger.network_changed),
         )
         yield self._outside_hooks()
+        yield Hooks(
+            rulesets=[self.kube_proxy],
+            index={
+                Kind.ENDPOINT: lambda change: self.kube_proxy.endpoint_changed(change.key.id),
+                Kind.NETWORK: lambda change: self.kube_proxy.network_changed(change.key.id),
+            },
+        )
         yield Hooks(rulesets=[self.handover], tasks=[self._delete_handover_table])
 
     async def _delete_handover_table(self) -> None:
@@ -147,9 +161,7 @@ class PolicyFeature(Feature):
             queries=[
                 propagation.QUERY.answered_by(partial(propagation.answer, cluster, programmed)),
                 enforceable.QUERY.answered_by(partial(enforceable.answer, cluster)),
-                denied.QUERY.answered_by(
-                    partial(denied.answer, cluster, self.policies, self.domain_rules, self.recorder)
-                ),
+                denied.QUERY.answered_by(partial(denied.answer, cluster, self.policies, self.recorder)),
             ],
         )
 

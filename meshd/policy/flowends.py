@@ -4,6 +4,8 @@ from collections.abc import Iterable
 from functools import cached_property
 from typing import NamedTuple
 
+import msgspec
+
 from meshd.model import Endpoint, EndpointId, NetworkId, text_ip, text_mac
 from meshd.plan import names
 from meshd.policy import groups
@@ -11,10 +13,13 @@ from meshd.policy.decide import EGRESS, decide
 from meshd.policy.deniedsets import Denied
 from meshd.policy.domains import DomainRules
 from meshd.policy.history import End, Flow
+from meshd.policy.others import OtherPolicy
 from meshd.policy.peers import Peer, Role, address_peer, endpoint_peer
 from meshd.policy.records import Policies
 from meshd.runtime.cluster import Cluster
 from meshd.state.internet import host_addresses, is_public
+
+ENDED_S = 3600  # how long a flow counts as denied if another policy cannot judge it again
 
 
 class Holder(NamedTuple):
@@ -32,14 +37,22 @@ class FlowEnds:
     """The endpoints at one moment, together with the ``former`` ones that have just ended, oldest first."""
 
     def __init__(
-        self, cluster: Cluster, policies: Policies, domain_rules: DomainRules, former: Iterable[Holder] = ()
+        self,
+        cluster: Cluster,
+        policies: Policies,
+        domain_rules: DomainRules,
+        other: OtherPolicy,
+        former: Iterable[Holder] = (),
     ) -> None:
         self._cluster, self._former = cluster, [*former]
-        self._policies, self._domains = policies, domain_rules
+        self._policies, self._domains, self._other = policies, domain_rules, other
         self._networks: dict[NetworkId, _Holders] = {}
 
     def flow(self, denied: Denied, at: float) -> Flow | None:
-        """Describe a flow whose last packet came at the time ``at``. Return None if its network is gone."""
+        """Describe a flow whose last packet came at the time ``at``.
+
+        Return None if its network is gone, or if another policy has denied it and now allows it.
+        """
         own = _holder(self._devices, denied.device, at)
         if own is None or (network := own.endpoint.network) not in self._cluster.networks:
             return None
@@ -58,15 +71,21 @@ class FlowEnds:
         if destination.role is Role.SERVICE:
             targets = self._policies.of(network).services[destination.name].targets
             target = targets.get((denied.protocol, denied.port), denied.port)
-        return Flow(
+        flow = Flow(
             network, "egress" if egress else "ingress", denied.audit, source, destination,
             denied.protocol, denied.port, target, group,
         )  # fmt: skip
+        if not denied.by_other:
+            return flow
+        policies = self._other.denying(flow)
+        return None if policies is None else msgspec.structs.replace(flow, network_policies=policies)
 
-    def is_denied(self, flow: Flow) -> bool:
-        """Return whether today's policy would still drop or audit a flow."""
+    def is_denied(self, flow: Flow, idle_s: float) -> bool:
+        """Return whether today's policy would still drop or audit a flow, last seen ``idle_s`` ago."""
         if flow.network not in self._cluster.networks:
             return False
+        if flow.network_policies is not None:
+            return idle_s < ENDED_S if self._other.has_ended(flow) else self._other.denying(flow) is not None
         policy = self._policies.of(flow.network)
         source, destination = self._peer(flow.source), self._peer(flow.destination)
         if flow.group and groups.allows(policy, source, flow.group, flow.protocol, flow.target):
@@ -93,6 +112,8 @@ class FlowEnds:
         if holder := _holder(self._on(network), ip, at):
             return End.of(holder.endpoint.name, endpoint_peer(holder.endpoint, ip))
         peer = address_peer(self._cluster.networks[network], ip)
+        if not any(ip):  # a NodePort's client (kubeproxy.py)
+            return End.of(peer.role.value, peer)
         return End.of(peer.role.value if peer.role is Role.HOST else text_ip(ip), peer)
 
     def _sender(self, network: NetworkId, mac: bytes, size: int, at: float) -> End:

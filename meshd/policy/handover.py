@@ -16,6 +16,7 @@ from meshd.plan import barrier, names
 from meshd.plan.elements import SetSpec
 from meshd.plan.rulesets import Ruleset
 from meshd.policy.enforce import Enforcer
+from meshd.policy.kubeproxy import DEFERRED
 from meshd.policy.ledger import Ledger
 from meshd.runtime.cluster import Cluster
 
@@ -40,6 +41,7 @@ _AROUND = Template("""
 		type filter hook $hook priority $after; policy accept;
 		meta mark & $entered == 0 accept
 		meta mark set meta mark & $cleared
+		meta priority $deferred accept
 		meta priority $unjudged meta priority set 0:0 accept
 		meta mark set meta mark | $judged
 	}
@@ -61,7 +63,12 @@ _ENTER = Template("""
 
 
 def _chains() -> str:
-    words = {"entered": _ENTERED, "cleared": 0xFFFFFFFF ^ _ENTERED, "unjudged": _UNJUDGED}
+    words = {
+        "entered": _ENTERED,
+        "cleared": 0xFFFFFFFF ^ _ENTERED,
+        "unjudged": _UNJUDGED,
+        "deferred": DEFERRED,
+    }
     inbound = "oifname @m_receivers", -180, barrier.JUDGED_IN
     hooks = {  # the endpoints to match, the priority of the policy's chain, and the bit to set
         "prerouting": ("iifname @m_senders", -220, barrier.JUDGED_OUT),

@@ -50,6 +50,8 @@ class Flow(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     port: int  # the port that was called
     target: int  # the port that a rule must allow: for a call to a service, the backends' port
     group: PackedIp | None = None  # the multicast or broadcast address to which the packets were sent
+    # The Kubernetes NetworkPolicy objects that denied the flow, or None if meshd's own policy did.
+    network_policies: tuple[str, ...] | None = None
 
 
 class Seen(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -143,7 +145,9 @@ class History:
         for flow in sorted(self.flows, key=lambda each: -self.flows[each].last):
             ends = (workload(end.labels) or end for end in (flow.source, flow.destination))
             key = (flow.network, flow.direction, flow.audit, flow.protocol, flow.port, flow.group, *ends)
-            if (kept := latest.setdefault((*key, flow.destination.role), flow)) is not flow:
+            if (
+                kept := latest.setdefault((*key, flow.destination.role, flow.network_policies), flow)
+            ) is not flow:
                 self.add(kept, self.flows[flow])
                 self.remove([flow])
 

@@ -47,7 +47,7 @@ class OtherPolicy(Protocol):
         """Read the denied flows from the kernel. None stands for one to discard. Raises KernelError."""
 
     def denying(self, flow: Flow) -> tuple[str, ...] | None:
-        """Return the policies that deny a flow now, or None if it is allowed or one of its ends is gone."""
+        """Return the policies that deny a flow now, or None if it is allowed."""
 
     def has_ended(self, flow: Flow) -> bool:
         """Return whether an end of a flow is gone, so that the flow cannot be judged again."""

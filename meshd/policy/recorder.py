@@ -5,6 +5,7 @@ flows are read in every housekeeping round, and at once when an endpoint ends.
 """
 
 import contextlib
+from collections.abc import Iterable
 from pathlib import Path
 
 import msgspec
@@ -20,6 +21,7 @@ from meshd.policy.domains import DomainRules
 from meshd.policy.enforce import Enforcer
 from meshd.policy.flowends import FlowEnds, Holder
 from meshd.policy.history import End, Flow, History, Saved, Seen
+from meshd.policy.others import OtherPolicy
 from meshd.policy.peers import Role, endpoint_peer
 from meshd.policy.records import Policies
 from meshd.runtime.cluster import Cluster
@@ -42,9 +44,15 @@ class Recorder:
     """Keeps this host's denied flows."""
 
     def __init__(
-        self, cluster: Cluster, policies: Policies, enforcer: Enforcer, domain_rules: DomainRules
+        self,
+        cluster: Cluster,
+        policies: Policies,
+        enforcer: Enforcer,
+        domain_rules: DomainRules,
+        other: OtherPolicy,
     ) -> None:
         self._domain_rules = domain_rules
+        self._other = other
         self._enforcer = enforcer
         self._policies = policies
         self._cluster = cluster
@@ -90,6 +98,10 @@ class Recorder:
             with trio.CancelScope(shield=True):
                 await self._save()
 
+    def ends(self, former: Iterable[Holder] = ()) -> FlowEnds:
+        """Return an object that identifies and judges flows as of now."""
+        return FlowEnds(self._cluster, self._policies, self._domain_rules, self._other, former)
+
     async def read(self) -> None:
         """Move the kernel's denied flows into the history. Raises KernelError."""
         cluster, tables = self._cluster, self._enforcer.tables
@@ -107,21 +119,24 @@ class Recorder:
                 await trio.lowlevel.checkpoint()
             if overflowed:
                 self.history.gaps |= {port.network: began for port in tables.ports.values()}
+            others, now = await self._other.denied(), self._now()
+            found |= {each: (denied, now) for each, denied in others.items() if denied}
+            if len(others) >= DENIED_MAX:
+                self.history.gaps |= dict.fromkeys(filter(self._other.covers, cluster.networks), began)
             with trio.CancelScope(shield=True):  # or the next reading would count these packets again
                 is_urgent = await self._record(found, began)
                 pause = max(0, len(self.history.flows) - SMALL) * PER_FLOW_S + (0 if is_urgent else SAVE_S)
                 if abs(began - self._saved_at) >= pause:
                     await self._save()
-                if done := found.keys() - self._waiting_since.keys():
+                if done := found.keys() - others.keys() - self._waiting_since.keys():
                     await cluster.reconciler.unlearn(tables, done)
+                if done := others.keys() - self._waiting_since.keys():
+                    await cluster.reconciler.unlearn(self._other.tables, done)
             self._former = [each for each in self._former if began - each.ended < FORMER_S]
 
     async def _record(self, found: dict[Element, tuple[Denied, float]], now: float) -> bool:
         """Add flows, each with the time of its reading, to the history. Return whether to save at once."""
-        history, ends = (
-            self.history,
-            FlowEnds(self._cluster, self._policies, self._domain_rules, self._former),
-        )
+        history, ends = self.history, self.ends(self._former)
         earlier, self._waiting_since, self.waiting, is_new = self._waiting_since, {}, [], False
         for number, (element, (denied, read_at)) in enumerate(found.items(), 1):
             if not number % AT_ONCE:
@@ -142,7 +157,7 @@ class Recorder:
         for number, flow in enumerate([*history.flows], 1):
             if not number % AT_ONCE:
                 await trio.lowlevel.checkpoint()
-            if not ends.is_denied(flow):
+            if not ends.is_denied(flow, now - history.flows[flow].last):
                 needless.append(flow)
         history.remove(needless)
         await trio.to_thread.run_sync(history.trim, now)  # readers hold the lock

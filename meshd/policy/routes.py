@@ -11,6 +11,7 @@ from meshd.policy import denied, records, scenes, spelling
 from meshd.policy.context import PolicyContext
 from meshd.policy.decide import EGRESS
 from meshd.policy.editor import Edited, Editor
+from meshd.policy.others import OtherPolicy
 from meshd.policy.records import Entry, Policies
 from meshd.runtime.cluster import Cluster
 
@@ -160,17 +161,19 @@ async def _remove_policy_entry(cluster: Cluster, editor: Editor, call: Call) -> 
     return PolicyRemoval(True, (await editor.remove(call.path_value)).warnings)
 
 
-async def _test_policy(cluster: Cluster, policy_ctx: PolicyContext, call: Call) -> scenes.Judgement:
+async def _test_policy(policy_ctx: PolicyContext, other: OtherPolicy, call: Call) -> scenes.Judgement:
     """Judge a flow by the policy, without sending a packet."""
     source, destination, port, network = (call.request.query.get(each.name, "") for each in TEST)
     return await scenes.judge_with_lookups(
-        policy_ctx, source, destination, port, network, future=call.switch("future")
+        policy_ctx, other, source, destination, port, network, future=call.switch("future")
     )
 
 
-async def _list_denied(cluster: Cluster, policies: Policies, call: Call) -> denied.Denials:
+async def _list_denied(
+    cluster: Cluster, policies: Policies, other: OtherPolicy, call: Call
+) -> denied.Denials:
     """List the flows that no rule allowed, from all hosts, with the rules that would allow them."""
-    return await denied.collect(cluster, policies, _network(cluster, call))
+    return await denied.collect(cluster, policies, other, _network(cluster, call))
 
 
 ROUTES = (

@@ -2,14 +2,14 @@
 
 import contextlib
 import ipaddress
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 import msgspec
 
 from meshd.dns.server import Resolver
 from meshd.errors import Conflict, NotFound, Unavailable
 from meshd.hosts import queries
-from meshd.model import Endpoint, Isolation, NetworkId, Rule
+from meshd.model import Endpoint, Isolation, NetworkId, Rule, text_ip
 from meshd.networks import networks
 from meshd.plan.firewall import isolates_ports
 from meshd.policy import domains, requests, spelling
@@ -17,6 +17,7 @@ from meshd.policy.context import PolicyContext
 from meshd.policy.decide import Policy
 from meshd.policy.examine import Outcome, Party, Scene, explain, imagined_note, short_id
 from meshd.policy.newrules import CAPABILITY
+from meshd.policy.others import Flows, OtherPolicy
 from meshd.policy.peers import Role, address_peer, endpoint_peer
 from meshd.policy.records import Entry, Policies
 from meshd.policy.selectors import (
@@ -48,7 +49,8 @@ class Judgement(msgspec.Struct, frozen=True):
 
     ``allowed`` is true only if all the flows are delivered. ``audit`` is true if some are delivered only
     because of audit mode. ``rules`` are the ids of the rules that allow at least one flow. ``remedy`` is the
-    command that would allow the flow which ``reason`` describes.
+    command that would allow the flow which ``reason`` describes. ``network_policies`` names the Kubernetes
+    NetworkPolicy objects that allow the flows, or else those that deny one.
     """
 
     allowed: bool
@@ -57,6 +59,7 @@ class Judgement(msgspec.Struct, frozen=True):
     audit: bool = False
     rules: list[str] = []
     remedy: str = ""
+    network_policies: list[str] = []
 
 
 def scene_of(ctx: PolicyContext, network: NetworkId, endpoints: Iterable[Endpoint] | None = None) -> Scene:
@@ -116,9 +119,16 @@ def judge(
 
 
 async def judge_with_lookups(
-    ctx: PolicyContext, source: str, destination: str, port: str, network: str, *, future: bool = False
+    ctx: PolicyContext,
+    other: OtherPolicy,
+    source: str,
+    destination: str,
+    port: str,
+    network: str,
+    *,
+    future: bool = False,
 ) -> Judgement:
-    """Like ``judge``, but count the names that callers have resolved. Also raises Unavailable."""
+    """Like ``judge``, but with callers' DNS lookups and the ``other`` policy. Also raises Unavailable."""
     if isinstance(asked := _question(ctx, source, destination, port, network, future=future), Judgement):
         return asked
     id_, scene, ends, ports = asked
@@ -130,7 +140,42 @@ async def judge_with_lookups(
         if any(matches(one, endpoint_peer(each, ip)) for one in meant for ip in each.ips)
     )
     scene = scene._replace(resolved=await _resolved(ctx.cluster, ctx.policies, id_, callers, ends[1]))
-    return _judgement(ctx.cluster, id_, scene, scene.examine(*ends, ports), ends, ports)
+    own = _judgement(ctx.cluster, id_, scene, scene.examine(*ends, ports), ends, ports)
+    if not other.covers(id_) or (opinion := await other.test(id_, _flows(scene, ends, ports))) is None:
+        return own
+    if not (allowed := own.allowed and opinion.allowed):
+        reasons = [each.reason for each in (own, opinion) if not each.allowed]
+    elif own.rules or own.audit or not opinion.policies:
+        reasons = [own.reason, opinion.reason]
+    else:  # meshd's own reason would say that neither end is isolated
+        reasons = [f"{source} to {destination}, {ports}: {opinion.reason}"]
+    return msgspec.structs.replace(
+        own,
+        allowed=allowed,
+        reason="; ".join(reasons),
+        audit=own.audit and allowed,
+        remedy=own.remedy if opinion.allowed or not own.allowed else "",
+        network_policies=[*opinion.policies],
+    )
+
+
+def _flows(scene: Scene, ends: Sequence[Selector], ports: Ports) -> list[Flows]:
+    """Spell out the flows between two selectors as addresses, with a service's backends in its place."""
+
+    def addresses(end: Selector) -> Iterator[tuple[str, Ports]]:
+        for party in scene.all_parties(end):
+            service = scene.policy.services.get(party.service) if end is ends[1] else None
+            target = service.targets.get((ports.protocol, ports.first)) if service else None
+            if party.peer.ip:
+                yield text_ip(party.peer.ip), Ports(ports.protocol, target, target) if target else ports
+        if end.form is Form.PREFIX:
+            yield str(prefix_of(end)), ports
+
+    sources, called = [ip for ip, _ in addresses(ends[0])], [*addresses(ends[1])]
+    return [
+        Flows(sources, [ip for ip, its in called if its == each], each)
+        for each in dict.fromkeys(its for _, its in called)
+    ]
 
 
 def _question(

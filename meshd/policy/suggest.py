@@ -13,6 +13,7 @@ from meshd.policy.selectors import (
     HOST,
     INTERNET_WORD,
     KEYWORDS,
+    OUTSIDE,
     SELECTOR_MAX_CHARS,
     Form,
     Selector,
@@ -57,7 +58,7 @@ class Suggester:
         if peer.role is Role.HOST:
             return str(HOST)
         if peer.role in (Role.OUTSIDE, Role.DAEMON):
-            return text_ip(peer.ip)
+            return text_ip(peer.ip) if any(peer.ip) else str(OUTSIDE)  # zeros stand for a NodePort's clients
         if peer.role is Role.UNKNOWN or peer.pending:
             return ""  # a rule for an unassigned address would apply to its next holder
         if (labels := _compose_labels(peer.labels)) and len(text := ",".join(labels)) <= SELECTOR_MAX_CHARS:

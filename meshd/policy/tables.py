@@ -19,6 +19,7 @@ from meshd.policy.peers import endpoint_peer
 from meshd.policy.records import Policies, Update
 from meshd.policy.requests import check_attach
 from meshd.state.endpoints import EndpointIndex
+from meshd.state.networks.kubernetes import is_kubernetes
 
 DIRECTIONS = {IN: INGRESS, OUT: EGRESS}
 _ISOLATING = ("watched", "enforced_in", "enforced_out")  # the sets that show that a bridge port was isolated
@@ -312,6 +313,8 @@ class PolicyTables(Ruleset):
         wanted = [self.key("watched", name)] if isolated else []
         wanted += (self.key(f"isolated_{way}", name) for way in isolated)
         wanted += (self.key(f"enforced_{way}", name) for way in enforced)
+        if OUT in isolated and (network := self._networks.get(endpoint.network)) and is_kubernetes(network):
+            wanted.append(self.key("proxied", name))
         if IN in enforced:
             wanted.append(self.key("barred_in", name))
         if OUT in enforced:

@@ -48,7 +48,8 @@ ENTRIES = Listing(
     quiet="ID",
 )
 
-DENIED = Listing(
+
+_DENIED_COLUMNS = (
     Column("NETWORK", "network", cut=True),
     Column("FROM", "from", cut=True),
     Column("TO", "to", cut=True),
@@ -59,8 +60,10 @@ DENIED = Listing(
     Column("HOST", "host", cut=True),
     Column("FIRST", lambda flow: moment(flow.get("first_seen"), local=True)),
     Column("LAST", lambda flow: moment(flow.get("last_seen"), local=True)),
-    quiet="FROM",
 )
+_POLICIES = Column("NETWORKPOLICY", "network_policies")
+DENIED = Listing(*_DENIED_COLUMNS, _POLICIES._replace(wide=True), quiet="FROM")
+DENIED_PODS = Listing(*_DENIED_COLUMNS, _POLICIES, quiet="FROM")
 
 on_network = click.option("--network", type=NETWORK, help="Show only this network.")
 selector_option = partial(
@@ -233,11 +236,15 @@ def denied(
         commands = [*dict.fromkeys(flow["remedy"] for flow in flows if flow["remedy"])]
         invocation.emit(commands, lambda: commands)
     else:
-        DENIED.show_all(invocation, flows, choice)
+        listing = DENIED_PODS if any(flow.get("network_policies") for flow in flows) else DENIED
+        listing.show_all(invocation, flows, choice)
 
 
 def _explain_suggestions(flows: list[Record]) -> None:
     """Name the flows for which no command is suggested, and offer wider rules for busy ports."""
+    if any(flow.get("network_policies") is not None for flow in flows):
+        warn("no rule is suggested for the flows that a NetworkPolicy has dropped: edit it with kubectl")
+    flows = [flow for flow in flows if flow.get("network_policies") is None]
     left = [*dict.fromkeys(f"{flow['from']} to {flow['to']}" for flow in flows if not flow["remedy"])]
     if left:
         more = f" and {len(left) - 3} more" if left[3:] else ""

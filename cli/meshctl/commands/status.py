@@ -38,6 +38,8 @@ def _answer(client: Client, found: dict[str, Any]) -> list[str]:
     figures = f"{hosts} alive, {networks}, {_count(found.get('endpoints'), 'endpoint')}"
     figures += f", {_count(found['services'], 'service')}" if found.get("services") else ""
     drained = [f"draining: it {DRAINING}"] if host.get("draining") else []
+    policy = found.get("network_policy") or {}
+    figures += f"; NetworkPolicy {_rules(policy)}" if policy.get("enforcing") else ""
     troubles = _troubles(client, found)
     if not troubles:
         return ["; ".join([f"all is well on {name}: {figures}", *drained])]
@@ -45,6 +47,13 @@ def _answer(client: Client, found: dict[str, Any]) -> list[str]:
         coloured_state(line, 0, line.partition(":")[0]) if terminal.colours() else line for line in troubles
     ]
     return [f"{name} has {_count(len(troubles), 'problem')}; {figures}", *lines, *drained]
+
+
+def _rules(policy: dict[str, Any]) -> str:
+    """Say how old the NetworkPolicy rules are."""
+    if (age_s := policy.get("age_s")) is None:
+        return "rules have not arrived yet"
+    return f"rules are {age_s:.0f} s old" if policy.get("problem") else "rules are current"
 
 
 def _troubles(client: Client, found: dict[str, Any]) -> list[str]:
@@ -88,6 +97,7 @@ def _count(number: int | None, what: str) -> str:
 
 def _details(found: dict[str, Any]) -> list[str]:
     host, cluster, kernel = (found.get(part) or {} for part in ("host", "cluster", "kernel"))
+    policy = found.get("network_policy") or {}
     counts = [f"{cluster.get(state, 0)} {state}" for state in ("alive", "suspect", "failed")]
     drift = "in sync" if kernel.get("in_sync") else ", ".join(f"{kernel.get(kind)} {kind}" for kind in DRIFT)
     return pairs(
@@ -106,6 +116,7 @@ def _details(found: dict[str, Any]) -> list[str]:
                 if (whose := found.get("encryption"))
                 else []
             ),
+            *([("NetworkPolicy", _rules(policy))] if policy.get("enforcing") else []),
             ("loop", _lag(found.get("loop") or {})),
             *(("checksums", _offload(device)) for device in found.get("offload") or []),
             ("primary key", (found.get("keys") or {}).get("primary")),

@@ -1,0 +1,89 @@
+"""meshd's own policy on a pod network, through ClusterIPs and NodePorts.
+
+host1 runs the pods ``client`` and ``near``, and host2 runs ``far``, which is the NodePort's backend.
+"""
+
+import socket
+import subprocess
+
+import pytest
+
+from meshctl.lab import wires
+from meshd.kernel.host import brnetfilter
+from tests.lab.podtools import NODE_PORT, PORT, open_socket, passes, pod_network, settle
+
+pytestmark = pytest.mark.skipif(not brnetfilter.is_loaded(), reason="needs br_netfilter")
+
+KINDS = (socket.SOCK_STREAM, socket.SOCK_DGRAM)
+NODE_SERVICE = "10.96.0.99"  # leads to host2 itself, as the API server's Service does
+
+
+@pytest.fixture(scope="module")
+def pods(lab2):
+    one, two = lab2.hosts
+    made = pod_network(lab2, {"client": one, "near": one, "far": two})
+    rule = f"add rule inet proxy services ip daddr {NODE_SERVICE} dnat ip to {wires.address(two.number, 4)}"
+    subprocess.run(one.argv("nft", rule), check=True)
+    return made
+
+
+@pytest.fixture
+def policy(lab2, pods):
+    """Return a function that runs a policy command. The policy is removed after the test."""
+    one = lab2.hosts[0]
+
+    def run(verb, *args):
+        one.json("policy", verb, "pods", *args)
+        settle(lab2)
+
+    yield run
+    for each in one.get("policy"):
+        one.json("policy", "rm", each["id"])
+
+
+def through_services(client, *servers):
+    return {
+        passes(client.ns, ip, each.ns, kind=kind)
+        for each in servers
+        for ip in each.service_ips
+        for kind in KINDS
+    }
+
+
+def test_a_cluster_ip_is_judged_by_its_backend(lab2, pods, policy):
+    client, near, far = pods.values()
+    policy("isolate", "--select", "client.shop.pod", "--ingress", "--egress")
+    assert through_services(client, far) == {False}
+    assert {each["to"] for each in lab2.hosts[0].get("policy", "denied")["flows"]} == {"far.shop.pod"}
+    policy("allow", "--from", "client.shop.pod", "--to", "io.kubernetes.pod.namespace=shop")
+    assert through_services(client, near, far, client) == {True}
+    assert not passes(far.ns, client.service_ips[0], client.ns, kind=socket.SOCK_DGRAM)
+
+
+@pytest.mark.parametrize("allowed", [NODE_SERVICE, wires.address(2, 4)])
+def test_a_service_with_a_backend_on_a_node_needs_a_rule_for_either_address(lab2, pods, policy, allowed):
+    policy("isolate", "--select", "client.shop.pod", "--ingress", "--egress", "--reject")
+    for ip in (NODE_SERVICE, wires.address(1, 4)):
+        with (
+            open_socket(pods["client"].ns, ip, socket.SOCK_STREAM) as sock,
+            pytest.raises(ConnectionRefusedError),
+        ):
+            sock.connect((ip, PORT))
+    policy("allow", "--from", "client.shop.pod", "--to", allowed)
+    assert all(passes(pods["client"].ns, NODE_SERVICE, lab2.hosts[1].ns, kind=kind) for kind in KINDS)
+
+
+def test_the_clients_of_a_node_port_count_as_outside_and_not_as_hosts(lab2, pods, policy):
+    far = pods["far"]
+    entries = [wires.address(host.number, version) for host in lab2.hosts for version in (4, 6)]
+    policy("isolate", "--select", "far.shop.pod", "--ingress", "--egress")
+    policy("allow", "--from", "host", "--to", "*")
+    assert all(passes(host.ns, ip, far.ns) for host in lab2.hosts for ip in (*far.ips, *far.service_ips))
+    assert not any(passes(lab2.lan, ip, far.ns, via=NODE_PORT) for ip in entries)
+    assert {
+        each["from_selector"]
+        for each in lab2.hosts[0].get("policy", "denied")["flows"]
+        if each["to"] == "far.shop.pod" and each["direction"] == "ingress"
+    } == {"outside"}
+    policy("allow", "--from", "outside", "--to", "far.shop.pod", "--port", str(PORT))
+    assert all(passes(lab2.lan, ip, far.ns, via=NODE_PORT) for ip in entries)

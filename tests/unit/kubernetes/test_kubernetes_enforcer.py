@@ -1,0 +1,192 @@
+"""CNI ADD, labels, restarts and reports, on hosts in memory with a stand-in for the watcher."""
+
+import ipaddress
+import tempfile
+from pathlib import Path
+
+import pytest
+import trio
+from msgspec.structs import replace
+
+from meshd.kubernetes import health, link, saved
+from meshd.kubernetes.enforcer import PodEnforcer
+from meshd.kubernetes.protocol import Block, LocalPod, PeerPod, Policy, Port, Rule, Untrack
+from meshd.plan.elements import Usage
+from meshd.policy.chains import DENIED_S
+from meshd.state.rulings import Flow
+from tests.support.attaching import made
+from tests.support.policy_site import PolicySite
+from tests.support.watcher import FakeWatcher
+from tests.unit.cni.cni_calls import Runtime
+
+WEB, APP = "web.shop.pod", "app.shop.pod"
+OFFICE = Block("192.0.2.0/24", ("192.0.2.128/25",))
+FRONT = Policy(ingress=(Rule(("front",), (OFFICE,), (Port("TCP", 80, 80),)),))
+
+
+async def until(condition):
+    with trio.fail_after(30):
+        while not condition():  # noqa: ASYNC110 - the watcher runs in a thread
+            await trio.sleep(0.002)
+
+
+class Node(PolicySite):
+    """host1 enforces NetworkPolicy, and host2 does not."""
+
+    async def start(self, folder, nursery):
+        host = self.cluster
+        await made(host, options={"kubernetes": "yes"})
+        paths = replace(host.settings.host, run_dir=str(folder), state_dir=str(folder))
+        host.settings, host.bridge_netfilter = replace(host.settings, host=paths), True
+        host.check_bridge_netfilter = lambda: None
+        self.world.nursery, self.folder, self.watcher = nursery, folder, FakeWatcher(folder)
+        self.enforcer = host.features.kubernetes.enforcer
+        self.watcher.update(
+            policies={"shop/front": FRONT}, pods={WEB: LocalPod("1", {"app": "web"}, ("shop/front",))}
+        )
+        self.watcher.start()
+        await self.ok("PUT", "kubernetes/policy")
+
+    async def add(self, name="web", uid="1", host=0, **config):
+        runtime = Runtime(self.world.hosts[host], self.folder)
+        runtime.cookie = 100 + len(self.cluster.endpoints)
+        args = f"K8S_POD_NAMESPACE=shop;K8S_POD_NAME={name};K8S_POD_UID={uid}"
+        return await runtime.code("ADD", config, container=name, args=args)
+
+    def pod(self, key=WEB):
+        return next((each for each in self.world.hosts[1].endpoints.values() if each.name == key), None)
+
+    async def update(self, **entries):
+        self.watcher.update(**entries)
+        await until(lambda: self.enforcer.pods.rules.snapshot() == self.watcher.rules.snapshot())
+
+    async def verdict(self, source, port="80"):
+        return await self.ok("GET", f"policy/test?from={source}&to={WEB}&port={port}".removesuffix("&port="))
+
+
+@pytest.fixture
+async def node(nursery, monkeypatch):
+    monkeypatch.setattr(link, "RETRY_S", 0.01)
+    with tempfile.TemporaryDirectory() as folder:  # tmp_path is too long for a socket
+        await (made_node := Node()).start(Path(folder), nursery)
+        try:
+            yield made_node
+        finally:
+            made_node.watcher.stop()
+
+
+async def test_add_fails_with_try_again_later_while_the_rules_cannot_be_known(node, monkeypatch):
+    async def refusal(**pod):
+        code, text = await node.add(**pod)
+        assert (code, node.pod()) == (11, None)
+        return text
+
+    assert "has sent none" in await refusal(uid="2")
+    await until(lambda: Untrack(WEB) in node.watcher.heard)
+    node.cluster.bridge_netfilter = False
+    assert "br_netfilter" in await refusal()
+    node.watcher.fail("the API server does not answer")
+    assert "the API server does not answer" in await refusal()
+    node.watcher.stop()
+    monkeypatch.setattr(link, "CONNECT_S", 0)
+    await until(lambda: node.enforcer.problem == link.NOT_RUNNING)
+    assert link.NOT_RUNNING in await refusal()
+
+
+async def test_an_enforcing_node_refuses_pods_on_an_ordinary_network(node):
+    await made(node.cluster, "plain", subnet="10.2.0.0/24")
+    assert "without --kubernetes" in (await node.add(network="plain"))[1]
+
+
+async def test_a_pods_labels_follow_it_but_do_not_replace_those_of_the_runtime(node):
+    namespace = "io.kubernetes.pod.namespace"
+    await node.add()
+    assert node.pod().labels == ("app=web", f"{namespace}=shop")
+    await node.update(pods={WEB: LocalPod("1", {"tier": "front", namespace: "kube-system"})})
+    await until(lambda: node.pod().labels == (f"{namespace}=shop", "tier=front"))
+
+
+async def test_a_restarted_daemon_has_the_rules_without_a_watcher(node, monkeypatch):
+    await node.add()
+    await node.add("app", "5", host=1)
+    monkeypatch.setattr(saved, "SLACK_BYTES", 0)
+    for groups in [("back",), ("front",)] * 8:
+        await node.update(peers={APP: PeerPod("5", groups)})
+    node.watcher.stop()
+    with (node.folder / saved.FILE).open("ab") as file:
+        file.write(b'{"type":"upd')
+    (restarted := PodEnforcer(node.cluster)).at_start()
+    assert {each.set for each in restarted.tables.wanted()} == {
+        each.set for each in node.enforcer.tables.wanted()
+    }
+    assert restarted.pods.rules.snapshot() == node.watcher.rules.snapshot()
+    node.world.time += 600
+    health.update_alarms(node.cluster, restarted)
+    assert "stay in force" in node.cluster.alarms[health.STALE.code]
+    assert health.state(restarted).age_s == 600
+
+
+async def test_damaged_rules_leave_the_kernel_alone_and_only_the_switch_ends_enforcement(node):
+    await node.add()
+    node.watcher.stop()
+    (node.folder / saved.FILE).write_text("garbage\n")
+    (restarted := PodEnforcer(node.cluster)).at_start()
+    assert restarted.enforcing
+    assert not restarted.tables.active
+    await node.ok("DELETE", "kubernetes/policy")
+    assert not node.enforcer.tables.wanted()
+    (restarted := PodEnforcer(node.cluster)).at_start()
+    assert not restarted.enforcing
+
+
+@pytest.mark.parametrize("line", [b"\xff\n", b'{"type":"update","pods":3}\n'])
+async def test_an_invalid_message_costs_only_the_connection(node, line):
+    await node.add()
+    heard, wanted = len(node.watcher.heard), node.enforcer.tables.wanted()
+    node.watcher.send(line)
+    await until(lambda: len(node.watcher.heard) > heard)
+    assert node.watcher.heard[-1].pods == (WEB,)
+    assert node.enforcer.tables.wanted() == wanted
+
+
+async def test_policy_test_and_trace_name_the_policy_from_any_node(node):
+    await node.add()
+    await node.add("app", "5", host=1)
+    denied = await node.verdict(APP)
+    assert not denied["allowed"]
+    assert f"{WEB} is isolated for ingress by NetworkPolicy shop/front" in denied["reason"]
+    app, web = node.pod(APP), node.pod()
+    flow = Flow(app, str(ipaddress.ip_address(app.ips[0])), web, str(ipaddress.ip_address(web.ips[0])), 80)
+    judge = node.world.hosts[1].features.kubernetes.verdicts.judge
+    assert (await judge(flow))[:2] == (False, denied["reason"])
+    await node.update(peers={APP: PeerPod("5", ("front",))})
+    assert (await judge(flow)).allowed
+    assert "NetworkPolicy shop/front allows it" in (await node.verdict(APP))["reason"]
+    cases = {
+        (APP, "80-81"): False,
+        (APP, ""): False,
+        ("192.0.2.0/25", "80"): True,
+        ("192.0.2.0/24", "80"): False,
+    }
+    assert {case: (await node.verdict(*case))["allowed"] for case in cases} == cases
+
+
+async def test_policy_denied_names_the_policy_until_it_allows_the_flow(node):
+    await node.add()
+    await node.add("app", "5", host=1)
+    element = node.enforcer.tables.key("denied_in4", node.pod().ips[0], node.pod(APP).ips[0], 6, 80)
+    kernel = {element: Usage(3, DENIED_S)}
+
+    async def learned(_tables, name):
+        return {each: use for each, use in kernel.items() if each.set == name}
+
+    async def unlearn(_tables, elements):
+        for each in elements:
+            del kernel[each]
+
+    node.cluster.reconciler.learned, node.cluster.reconciler.unlearn = learned, unlearn
+    (flow,) = (await node.ok("GET", "policy/denied"))["flows"]
+    assert (flow["from"], flow["to"], flow["packets"], flow["remedy"]) == (APP, WEB, 3, "")
+    assert flow["network_policies"] == ["shop/front"]
+    await node.update(peers={APP: PeerPod("5", ("front",))})
+    assert not (await node.ok("GET", "policy/denied"))["flows"]
