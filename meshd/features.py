@@ -6,7 +6,9 @@ from typing import NamedTuple
 from meshd.addresses.feature import AddressesFeature
 from meshd.bridges.feature import BridgesFeature
 from meshd.cni.feature import CniFeature
+from meshd.diagnose.doctor import Doctor
 from meshd.diagnose.feature import DiagnoseFeature
+from meshd.diagnose.targets import Context
 from meshd.dns.feature import DnsFeature
 from meshd.docker.feature import DockerFeature
 from meshd.endpoints.feature import EndpointsFeature
@@ -94,7 +96,11 @@ def build(cluster: Cluster, seeds: Seeds) -> Features:
         services.declarations,
         kubernetes.verdicts,
     )
-    diagnose = DiagnoseFeature(cluster)
+    judges = [policy.judge, kubernetes.verdicts.judge]
+    diagnose = DiagnoseFeature(
+        Doctor(cluster, hosts.mtu_watch, monitor.local_checks),
+        Context(cluster, services.service_table, served, dns.resolver, monitor.prober, judges),
+    )
     docker = DockerFeature(
         cluster,
         endpoints.ctx,

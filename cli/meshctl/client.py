@@ -16,7 +16,7 @@ from contextlib import closing, contextmanager, suppress
 from typing import Any, TypedDict
 from urllib.parse import quote, urlencode
 
-from meshctl.errors import Failed, NotFound, NotReady, Unreachable, reason
+from meshctl.errors import Failed, Invalid, NotFound, NotReady, Unreachable, reason
 from meshctl.progress import progress
 
 ANSWER_S = 30.0  # response timeout; much longer than the daemon's own timeouts for peers and disk
@@ -26,7 +26,7 @@ LONG_BYTES = 4 * 1024 * 1024
 TIMEVAL = struct.Struct("@ll")
 UCRED = struct.Struct("@iII")  # pid, uid, gid: linux/socket.h
 # The exception for each HTTP status; any other error status raises Failed.
-ERRORS: dict[int, type[Failed]] = {404: NotFound, 503: NotReady}
+ERRORS: dict[int, type[Failed]] = {400: Invalid, 404: NotFound, 503: NotReady}
 
 # The daemon's configuration file. If it is missing, connection errors suggest `meshctl init` or `join`
 # instead of `systemctl start meshd`, which would report success without starting the daemon.

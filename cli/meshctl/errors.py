@@ -27,6 +27,10 @@ class Failed(CommandError):
     """An operation failed, or was refused by the daemon, the kernel or the file system."""
 
 
+class Invalid(Failed):
+    """The daemon does not accept the form of the request (status 400)."""
+
+
 class NotFound(Failed):
     """The requested object does not exist."""
 

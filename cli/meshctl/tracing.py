@@ -9,7 +9,7 @@ from typing import Any
 import click
 
 from meshctl.client import Client
-from meshctl.errors import Failed, NotFound
+from meshctl.errors import Invalid, NotFound
 from meshctl.namespaces import evidence, lookup
 from meshctl.namespaces.resolver import DOMAIN, MESHD
 from meshctl.table import escaped
@@ -178,9 +178,9 @@ def _trace(
     with evidence.collected(ends, asked["port"], udp=udp) as fields:
         try:
             found = client.post("trace", body=asked | fields)[1]
-        except Failed as error:
+        except Invalid:
             # An older daemon, which still runs after an upgrade, rejects this field.
-            if "ignored" not in error.what or not fields.get("reply", {}).pop("ignored", False):
+            if not fields.get("reply", {}).pop("ignored", False):
                 raise
             found = client.post("trace", body=asked | fields)[1]
         return ends, fields.get("reply"), found

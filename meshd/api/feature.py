@@ -88,6 +88,7 @@ class ApiFeature(Feature):
         self.expiry: Expiry = features.hosts.expiry
         self.resolver = features.dns.resolver
         self.mtu_watch: MtuWatch = features.hosts.mtu_watch
+        self.examiner = features.diagnose.examiner
         self.offload = features.hosts.offload
         self.service_table = features.services.service_table
         self.pod_enforcer = features.kubernetes.enforcer
@@ -107,4 +108,5 @@ class ApiFeature(Feature):
             self.service_table,
             self.pod_enforcer,
             self.metrics_page,
+            self.examiner,
         )

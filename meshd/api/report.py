@@ -34,6 +34,7 @@ async def texts(
     service_table: ServiceTable,
     pod_enforcer: PodEnforcer,
     metrics_page: MetricsPage,
+    examiner: doctor.Doctor,
 ) -> dict[str, str]:
     """Return this host's diagnostic files by name. They omit other hosts' endpoints."""
     here = EndpointFilter(hosts=frozenset({cluster.me}))
@@ -42,7 +43,7 @@ async def texts(
         "members": members(cluster),
         "networks": all_networks(cluster),
         "diff": await diff(cluster),
-        "doctor": await doctor.examine(cluster),
+        "doctor": await doctor.examine(examiner),
         "events": cluster.events.kept(),
         "keys": ringkeys.listed(cluster),
         "settings": cluster.settings,

@@ -1,19 +1,58 @@
-"""Explains why a service has no backends, or why they refuse its connections."""
+"""Examines the containers behind a service or a published port, and explains why there are none."""
 
-import msgspec
+from collections.abc import Callable, Sequence
+
+from msgspec.structs import replace
 
 from meshd import shell
-from meshd.diagnose import trace
-from meshd.diagnose.facts import Step
-from meshd.model import Service
+from meshd.diagnose import collect
+from meshd.diagnose.facts import Survey
+from meshd.diagnose.faults import Cause, Certainty, Fault, best
+from meshd.diagnose.path import examine
+from meshd.diagnose.targets import Trace, barred, end_of, unless_unheard
+from meshd.model import EndpointId, Service
 from meshd.plan import portranges
 from meshd.runtime.cluster import Cluster
 from meshd.services import labelspec
 from meshd.state import labels
 from meshd.state.names import names_of
 
+EXAMINED_MAX = 3
 
-def missing(cluster: Cluster, service: Service, symptom: str) -> Step:
+
+async def first_fault(
+    trace: Trace, ids: Sequence[EndpointId], port: int, port_closed: Callable[[Fault, list[int]], Fault]
+) -> Fault | None:
+    """Examine the paths to some backends' ``port``, until one has a fault that stops traffic.
+
+    The paths start at a service's client. Behind a published port, each backend's own host probes it instead.
+    ``port_closed`` gets a fault of the port and the backend's open ports, and adds the port mapping to it.
+    """
+    cluster, found = trace.cluster, list[Fault]()
+    for id_ in ids[:EXAMINED_MAX]:
+        if (endpoint := cluster.endpoints.get(id_)) is None:
+            continue
+        end, sockets = end_of(cluster, id_, trace.family), trace.request.inside.get(id_.hex(), Survey())
+        source = trace.source if trace.service else end
+        from_id = bytes.fromhex(source.id)
+        if from_id in cluster.endpoints and (fault := barred(cluster, from_id, id_)):
+            return fault
+        path = collect.describe(cluster, source, end, endpoint.network)
+        path = replace(path, source=end if path.looped else source, port=port, sockets=sockets)
+        path = replace(path, original=trace.command if port else "")
+        fault = best(examine(await collect.with_evidence(cluster, path, endpoint.network)))
+        if fault is not None and fault.certainty is not Certainty.UNASKED:
+            return port_closed(fault, sockets.open_ports(end.ip)) if fault.cause is Cause.PORT else fault
+        found += filter(None, [fault])
+    return best(found)
+
+
+def full_name(cluster: Cluster, service: Service) -> str:
+    """Return the name by which commands select a service."""
+    return f"{cluster.networks.shown(service.network)}/{service.name}"
+
+
+def missing(cluster: Cluster, service: Service, symptom: str) -> Fault:
     """Report that a service selects no endpoint, and name one that it misses only by a typing error."""
     network = cluster.networks.shown(service.network)
     wanted = f"the labels {','.join(service.selector)}" if service.selector else "its name or alias"
@@ -35,18 +74,18 @@ def missing(cluster: Cluster, service: Service, symptom: str) -> Step:
                 remedy = f"if the selector is mistyped: {update}; otherwise {remedy}"
             break
     else:
-        what, remedy = trace.unless_unheard(cluster, what, remedy)
-    return Step("backends", "wrong", what, remedy=remedy)
+        what, remedy = unless_unheard(cluster, what, remedy)
+    return Fault(Cause.BACKENDS, what, remedy=remedy)
 
 
 def with_mapping(
-    cluster: Cluster, step: Step, service: Service, port: int, target: int, open_ports: list[int]
-) -> Step:
-    """Add a hint to a "backend port is closed" step: the service may forward to the wrong port.
+    cluster: Cluster, fault: Fault, service: Service, port: int, target: int, open_ports: list[int]
+) -> Fault:
+    """Add a hint to a "backend port is closed" fault: the service may forward to the wrong port.
 
     ``open_ports`` are the ports on which the backend listens, if they are known.
     """
-    name = f"{cluster.networks.shown(service.network)}/{service.name}"
+    name = full_name(cluster, service)
     right = open_ports[0] if len(open_ports) == 1 else "PORT"
     ports = []  # the suggested command repeats every port, because --port replaces the whole list
     for each in portranges.readable(service.ports):
@@ -55,8 +94,6 @@ def with_mapping(
         else:
             ports.append(str(each))
     update = shell.meshctl("service", "update", name, *(word for each in ports for word in ("--port", each)))
-    return msgspec.structs.replace(
-        step,
-        detail=f"service {service.name} forwards port {port} to port {target}, but {step.detail}",
-        remedy=f"if the backends use another port: {update}; otherwise {step.remedy}",
-    )
+    detail = f"service {service.name} forwards port {port} to port {target}, but {fault.detail}"
+    remedy = f"if the backends use another port: {update}; otherwise {fault.remedy}"
+    return replace(fault, detail=detail, remedy=remedy)

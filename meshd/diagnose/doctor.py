@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
 from types import NoneType
+from typing import NamedTuple
 
 import msgspec
 import trio
@@ -51,9 +52,17 @@ WATCHED = (
 """The checks that doctor lists as ok unless they have an alarm. Other checks appear only with an alarm."""
 
 
-def watched(cluster: Cluster) -> Iterator[Finding]:
+class Doctor(NamedTuple):
+    """The parts of the daemon that the checks read."""
+
+    cluster: Cluster
+    mtu_watch: MtuWatch
+    local_checks: LocalChecks
+
+
+def watched(cluster: Cluster, mtu_watch: MtuWatch) -> Iterator[Finding]:
     """Turn the warnings of `status` into findings."""
-    alarms = problems(cluster, cluster.part(MtuWatch))
+    alarms = problems(cluster, mtu_watch)
     for alarm in alarms:
         yield Finding(alarm.kind.check, FAIL if alarm.kind.fatal else WARN, alarm.text, alarm.remedy)
     troubled = {alarm.kind.check for alarm in alarms}
@@ -86,11 +95,9 @@ def agreement(cluster: Cluster) -> Finding:
 
 def versions(tables: Tables) -> Finding:
     """Check that all live hosts run the same version."""
-    others = {m.facts.software for m in tables.members.values() if m.state == State.ALIVE} - {
-        __version__,
-        "",
-    }
-    keyless = [m.id for m in tables.members.values() if m.state == State.ALIVE and not m.facts.key]
+    alive = [each for each in tables.members.values() if each.state == State.ALIVE]
+    others = {each.facts.software for each in alive} - {__version__, ""}
+    keyless = [each.id for each in alive if not each.facts.key]
     if keyless:
         names = text_first(sorted(map(tables.host_name, keyless)), NAMED_MAX)
         return Finding(
@@ -189,25 +196,22 @@ async def _unnoticed(cluster: Cluster) -> Finding | None:
     with suppress(KernelError), trio.move_on_after(COMPARE_S):
         if not any(cluster.reconciler.counts().values()):
             for each in (await cluster.reconciler.diff())["missing"][:1]:
-                remedy = each.why.partition("; run: ")[2] or "meshctl diff"
-                return Finding("kernel", WARN, f"{each.what}: {each.why}", remedy)
+                return Finding("kernel", WARN, f"{each.what}: {each.why}", each.remedy or "meshctl diff")
     return None
 
 
-async def examine(cluster: Cluster) -> list[Finding]:
+async def examine(doctor: Doctor) -> list[Finding]:
     """Run all checks on this host, and return the worst findings first."""
+    cluster, mtu_watch, local_checks = doctor
     with suppress(KernelError):
-        await cluster.part(LocalChecks).run(thorough=True)
+        await local_checks.run(thorough=True)
     found = [look(cluster) for look in LOOKED_AT]
     if unnoticed := await _unnoticed(cluster):
         found = [unnoticed if each.check == unnoticed.check else each for each in found]
     found += await hostsurvey.findings(cluster)
     found += await paused.findings(cluster)
-    found += [*await ask_others(cluster), *watched(cluster)]
-    found += [
-        Finding(check.name, OK if check.passed else WARN, check.detail, check.remedy)
-        for check in kubernetes.checks(cluster)
-    ]
+    found += [*await ask_others(cluster), *watched(cluster, mtu_watch)]
+    found += kubernetes.checks(cluster)
     found += [finding for check in cluster.hooks.checks for finding in check()]
     features = await cluster.reconciler.in_kernel_thread(cluster.kernel.lacking)
     found += [
@@ -227,10 +231,10 @@ async def examine_all(cluster: Cluster, wanted: Sequence[HostId]) -> list[Findin
     ]
 
 
-def handlers(cluster: Cluster) -> list[Handler]:
+def handlers(doctor: Doctor) -> list[Handler]:
     """Return the handlers of doctor's queries."""
 
     async def clock(_: None) -> int:
-        return cluster.wall_ms()
+        return doctor.cluster.wall_ms()
 
-    return [EXAMINE.answered_by(lambda _: examine(cluster)), CLOCK.answered_by(clock)]
+    return [EXAMINE.answered_by(lambda _: examine(doctor)), CLOCK.answered_by(clock)]

@@ -16,22 +16,26 @@ import msgspec
 import structlog
 import trio
 
-from meshd.diagnose import known, overlap, survey
-from meshd.diagnose.facts import Answer, End, Facts, HexId, Interface, Seen, Survey
-from meshd.diagnose.inside import from_sight
+from meshd.diagnose import known, survey
+from meshd.diagnose.facts import Answer, End, Facts, HexId, Interface, Seen, Step, Survey
+from meshd.diagnose.faults import Cause, Place
+from meshd.diagnose.inside import to_seen
 from meshd.diagnose.routing import Packet
 from meshd.errors import BadRequest, KernelError, MeshdError
 from meshd.hosts import checksums, mtuwatch
 from meshd.kernel.firewall import packetwatch
-from meshd.model import HOST_NETNS, HostId, Kind, text_ip
-from meshd.networks import encryption
+from meshd.model import HOST_NETNS, HostId, Kind, Network, text_ip
+from meshd.networks import encryption, overlaps
 from meshd.plan import names
+from meshd.plan.changes import kinds
 from meshd.plan.desired import BRIDGED_DRIVERS
 from meshd.plan.host import forwarding
+from meshd.plan.objects import ClosedChain, Finding
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.query import Handler, Query
 from meshd.runtime.tables import Tables
 from meshd.state.networks.encrypted import is_encrypted
+from meshd.state.networks.prefixes import prefix_taken
 
 log = structlog.get_logger("meshd.trace")
 
@@ -43,7 +47,9 @@ TRANSLATED_MAX = 16
 ANSWER_S = 3.5  # timeout of a TCP probe; the kernel gives up resolving a neighbour after 3 s
 IP_TRANSPARENT, IPV6_TRANSPARENT = 19, 75  # linux/in.h, linux/in6.h
 SO_BINDTODEVICE = 25  # asm-generic/socket.h
+_WITHOUT_PORT: dict[Answer, Answer] = {"refused": "answered", "silent": ""}
 
+Mark = Annotated[int, msgspec.Meta(ge=0, lt=2**32)]
 WatchName = Annotated[str, msgspec.Meta(pattern=r"^([0-9a-f]{8})?$")]
 
 
@@ -55,13 +61,10 @@ class Question(msgspec.Struct, frozen=True):
     watch: WatchName = ""  # a random id for this run of packet tracing; "" if packets are not traced
     port: int = 0  # TCP or UDP port, or 0 for any
     internal: bool = False  # the network has no gateway, so the target's host cannot probe the target
-    marks: dict[
-        str, Annotated[int, msgspec.Meta(ge=0, lt=2**32)]
-    ] = {}  # the fwmark for each route look-up, by kind of traffic (the keys of Survey.routes)
+    marks: dict[str, Mark] = {}  # the fwmark for each route look-up, by the keys of Survey.routes
     udp: bool = False
-    translated: Annotated[
-        tuple[tuple[str, int], ...], msgspec.Meta(max_length=TRANSLATED_MAX)
-    ] = ()  # the (address, port) pairs to which the source's host DNATs the probes
+    # The (address, port) pairs to which the source's host DNATs the probes.
+    translated: Annotated[tuple[tuple[str, int], ...], msgspec.Meta(max_length=TRANSLATED_MAX)] = ()
     # For DNS probes: the resolvers to which the source's host relays the queries.
     upstream: Annotated[tuple[str, ...], msgspec.Meta(max_length=TRANSLATED_MAX)] = ()
     handshake: bool = False  # also trace the source's TCP acknowledgements, as the flow "acknowledged"
@@ -99,7 +102,7 @@ async def end(cluster: Cluster, asked: Question) -> dict[str, Seen]:
     "back_container" cover only the container's.
     """
     found = await cluster.reconciler.in_kernel_thread(cluster.kernel.packets.end, asked.watch)
-    seen = {flow: from_sight(sight) for flow, sight in found.items()}
+    seen = {flow: to_seen(result) for flow, result in found.items()}
     # Take the packet counts from the daemon's probes only. Those are all sent while both hosts are tracing,
     # so the two hosts' counts are comparable.
     for flow in ("out", "back"):
@@ -107,9 +110,9 @@ async def end(cluster: Cluster, asked: Question) -> dict[str, Seen]:
         if real.stages:
             seen[f"{flow}_container"] = real
         if real.stages or real.dropped or counted.stages or counted.dropped:
-            told = real if real.dropped or (real.stages and not counted.dropped) else counted
+            chosen = real if real.dropped or (real.stages and not counted.dropped) else counted
             seen[flow] = msgspec.structs.replace(
-                told, stages=real.stages | counted.stages, counts=counted.counts
+                chosen, stages=real.stages | counted.stages, counts=counted.counts
             )
     return seen
 
@@ -206,13 +209,15 @@ async def look(cluster: Cluster, asked: Question) -> Facts:
             nursery.start_soon(note, "carried", mtuwatch.measure, cluster, bytes.fromhex(other))
             nursery.start_soon(note, "obstacles", known.obstacles, cluster, bytes.fromhex(other))
         if asked.watch:
-            nursery.start_soon(note, "rows", _rows, cluster, asked)
+            nursery.start_soon(note, "missing", _missing, cluster, asked)
             if network is not None:
-                nursery.start_soon(note, "overlaps", overlap.steps, cluster, network, asked.ends)
+                nursery.start_soon(note, "overlaps", _overlaps, cluster, network, asked.ends)
             nursery.start_soon(_send_probes, cluster, asked)
             if _is_here(cluster, target) and not asked.internal and not asked.udp:
                 nursery.start_soon(note, "answer", answered, target.ip, asked.port)
-    return Facts(**found)
+    missing = {f"{each.object} {each.what}: {each.why}": each for each in found.pop("missing", ())}
+    closed = {row: each.family for row, each in missing.items() if isinstance(each, ClosedChain)}
+    return Facts(**found, rows=tuple(missing), closed_chains=closed or None)
 
 
 async def examine(cluster: Cluster, asked: Question) -> Survey:
@@ -235,11 +240,8 @@ async def examine(cluster: Cluster, asked: Question) -> Survey:
         raise KernelError("surveying the host", words=repr(error)) from None
     cluster.forwarding = await in_kernel_thread(cluster.kernel.forwarding)
     networks = ((), ("",)) if ":" in asked.ends[0].ip else (("",), ())
-    off = [
-        each
-        for each in forwarding.advice(cluster.forwarding, *networks)
-        if each.kind is forwarding.NOT_FORWARDING
-    ]
+    advice = forwarding.advice(cluster.forwarding, *networks)
+    off = [each for each in advice if each.kind is forwarding.NOT_FORWARDING]
     return msgspec.structs.replace(found, enable_forwarding=off[0].remedy if off else "")
 
 
@@ -253,8 +255,8 @@ def with_marks(asked: Question, host: str, seen: Mapping[str, Seen]) -> Question
         "back": ("back_bare",),
     }
     marks = {}
-    for traffic, names_ in flows.items():
-        by_stage = next((seen[name].marks for name in names_ if name in seen), {})
+    for traffic, candidates in flows.items():
+        by_stage = next((seen[name].marks for name in candidates if name in seen), {})
         marks[traffic] = by_stage.get("leaves") or by_stage.get("routed", 0)
     return msgspec.structs.replace(asked, marks=marks)
 
@@ -298,6 +300,17 @@ def _packets(cluster: Cluster, asked: Question) -> dict[str, Packet]:
     return {key: packet._replace(mark=asked.marks.get(key, 0)) for key, packet in found.items()}
 
 
+async def _overlaps(cluster: Cluster, network: Network, ends: tuple[End, End]) -> tuple[Step, ...]:
+    """Report this host's routes that overlap the network at an end's address. Raises KernelError."""
+    host = Place(cluster.host_name(cluster.me))
+    ips = [parsed.prefix for end in ends if (parsed := prefix_taken(end.ip, end.name))]  # skips invalid text
+    return tuple(
+        host.fault_line(Cause.ROUTE, f"on {host}, {alarm.summary}", alarm.remedy, alarm.hint).step()
+        for route, alarm in await overlaps.read(cluster, [network])
+        if any(route.prefix.overlaps(ip) for ip in ips)
+    )
+
+
 def _is_here(tables: Tables, end: End) -> bool:
     """Return whether an end of the path is a container on one of this host's bridges."""
     id_ = bytes.fromhex(end.id)
@@ -332,26 +345,23 @@ async def _interfaces(cluster: Cluster, asked: Question) -> dict[str, Interface]
     return found
 
 
-async def _rows(cluster: Cluster, asked: Question) -> tuple[str, ...]:
-    """List the missing kernel objects that this path needs, in the format of `meshctl diff`."""
+async def _missing(cluster: Cluster, asked: Question) -> tuple[Finding, ...]:
+    """List the missing kernel objects that this path needs."""
     network = bytes.fromhex(asked.network)
     devices = {names.bridge(network), names.vxlan(network)}
     words = {f"dev {device}" for device in devices}
     hosts = [cluster.hosts.get(bytes.fromhex(each.host)) for each in asked.ends]
-    about = {
-        word
-        for each in asked.ends
-        for word in (each.ip, each.mac, names.veth(bytes.fromhex(each.id)))
-        if word
-    }
+    about = {word for end in asked.ends for word in (end.ip, end.mac, names.veth(bytes.fromhex(end.id)))}
     about |= {text_ip(facts.vtep) for facts in hosts if facts is not None}
+    main_tables = kinds.in_table(kinds.FIREWALL, names.table(cluster.settings.vxlan.port))
     missing = (await cluster.reconciler.diff())["missing"]
     return tuple(
-        f"{each.object} {each.what}: {each.why}"
+        each
         for each in missing
         if each.what in words
         or about & {*_WORD.findall(each.what)}
-        or each.what.startswith(("tables ", "accepts "))
+        or (each.object, each.what) == main_tables
+        or isinstance(each, ClosedChain)
         or (each.object == "addr" and devices & {*each.what.split()})
     )
 
@@ -396,21 +406,10 @@ def _as(ip: str, device: str) -> socket.socket:
 
 async def answered(ip: str, port: int) -> Answer:
     """Probe a local container over TCP. If ``port`` is 0, a refused connection also counts as an answer."""
-    family = socket.AF_INET6 if ":" in ip else socket.AF_INET
-    with trio.socket.socket(family, socket.SOCK_STREAM) as sock:
-        try:
-            # Mark the probe as a health check, so that network policy lets it reach an isolated container.
-            sock.setsockopt(socket.SOL_SOCKET, socket.SO_PRIORITY, names.HEALTH_CHECK_PRIORITY)
-            with trio.fail_after(ANSWER_S):
-                await sock.connect((ip, port or packetwatch.PROBE_PORT))
-        except ConnectionRefusedError:
-            return "refused" if port else "answered"
-        except trio.TooSlowError:
-            # If no port was requested, a timeout proves nothing: a firewall may block our default port.
-            return "silent" if port else ""
-        except OSError:
-            return "unreachable"
-    return "answered"
+    # Mark the probe as a health check, so that network policy lets it reach an isolated container.
+    answer = await known.connect(ip, port or packetwatch.PROBE_PORT, ANSWER_S, names.HEALTH_CHECK_PRIORITY)
+    # If no port was requested, a timeout proves nothing: a firewall may block our default port.
+    return answer if port else _WITHOUT_PORT.get(answer, answer)
 
 
 def checked(asked: Question) -> Question:

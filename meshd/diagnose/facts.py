@@ -4,6 +4,7 @@ Hosts exchange these types as JSON. Every field that was added after the first r
 host of an earlier version simply contributes less evidence.
 """
 
+import re
 from collections.abc import Iterator, Mapping
 from ipaddress import ip_address, ip_network
 from typing import Annotated, Literal
@@ -23,6 +24,12 @@ the sender has no route. "" means that there is no result.
 """
 
 LOSS_MIN = 2  # a single lost probe may be chance
+
+# Earlier versions send these facts only as text, whose form is therefore part of the wire format.
+_OLD_RULE = re.compile(
+    r"(?P<policy>policy )?.* in chain (?P<chain>\S+) of table (?P<family>\S+) (?P<table>\S+)"
+)
+_OLD_CLOSED_CHAIN = re.compile(r"nft accepts .*? chain (?P<family>\S+) .*")
 
 
 class Step(msgspec.Struct, frozen=True):
@@ -110,6 +117,13 @@ class Seen(msgspec.Struct, frozen=True):
     unresolved: tuple[str, ...] = ()
     headers: dict[str, tuple[str, str, int]] = {}
 
+    @property
+    def dropping_rule(self) -> Rule | None:
+        """The rule that dropped a probe. The first versions sent only ``dropped``, and no rule's handle."""
+        if self.dropped_by is None and (old := _OLD_RULE.fullmatch(self.dropped)):
+            return Rule(old["family"], old["table"], old["chain"], handle=0 if old["policy"] else -1)
+        return self.dropped_by
+
 
 class Qdisc(msgspec.Struct, frozen=True):
     """A tc queueing discipline that dropped packets while the probes were sent."""
@@ -138,6 +152,7 @@ class Device(msgspec.Struct, frozen=True):
     arp_ignore: int = 0  # net.ipv4.conf.NAME.arp_ignore
     hop_limit: int = 0  # net.ipv6.conf.NAME.hop_limit
     ipv6: bool = True  # the opposite of net.ipv6.conf.NAME.disable_ipv6
+    rp_filter: int = 0  # net.ipv4.conf.NAME.rp_filter
     kind: str = ""  # the link type of a virtual interface, such as "tun" or "bond"; "" for a NIC
 
 
@@ -195,6 +210,10 @@ class Survey(msgspec.Struct, frozen=True):
     # Containers only: the (address, port) of every socket that listens for the probes' protocol.
     listening: tuple[tuple[str, int], ...] | None = None
 
+    def device(self, role: str) -> Device:
+        """Return the device with a role, or a nameless device without faults if there is none."""
+        return self.devices.get(role, Device(""))
+
     def open_ports(self, ip: str) -> list[int]:
         """Return the ports on which the container listens at its address ``ip``."""
         everywhere = ip, "*", "::" if ":" in ip else "0.0.0.0"
@@ -217,6 +236,14 @@ class Facts(msgspec.Struct, frozen=True):
     survey: Survey | None = None
     overlaps: tuple[Step, ...] = ()  # this host's routes that overlap the network at an end's address
     obstacles: tuple[Step, ...] = ()  # known causes that keep the two hosts apart (known.py)
+    # Those ``rows`` that are about another firewall's forward chain, each with the chain's family.
+    closed_chains: dict[str, str] | None = None
+
+    def closed(self) -> dict[str, str]:
+        """Return ``closed_chains``, also for a host of an earlier version."""
+        if self.closed_chains is not None:
+            return self.closed_chains
+        return {row: old["family"] for row in self.rows if (old := _OLD_CLOSED_CHAIN.fullmatch(row))}
 
 
 class Silence(msgspec.Struct, frozen=True):
@@ -276,7 +303,6 @@ class Path(msgspec.Struct, frozen=True):
     mtu: int  # the MTU of the containers' interfaces
     overhead: int  # bytes that the tunnel adds; 0 without a tunnel
     port: int = 0  # TCP or UDP port, or 0 for a ping
-    barred: tuple[str, str] | None = None  # (reason, remedy), if the networks' settings rule out this path
     facts: Mapping[str, Facts | Silence] = {}  # by host id
     reply: Reply | None = None  # the result of the source container's probes; None if it sent none
     gossip_port: int = 7947
@@ -296,9 +322,11 @@ class Path(msgspec.Struct, frozen=True):
     translated: tuple[tuple[str, int], ...] = ()
     upstream: tuple[str, ...] = ()  # for DNS probes, the resolvers to which the source's host relays them
     looped: bool = False  # both ends are in one network namespace, so the probes use its loopback interface
-    # If the path is only one leg of the user's trace: the command that repeats that trace.
+    # If the path is only one part of the user's trace: the command that repeats that trace.
     original: str = ""
-    sockets: Survey = Survey()  # for such a leg: the target's survey, of which only ``listening`` applies
+    sockets: Survey = Survey()  # for such a part: the target's survey, of which only ``listening`` applies
+    onward: bool = False  # the target is a cluster host's address, and that host follows the probes further
+    remote: bool = False  # the source is on another host than the one that runs the trace
 
     def of(self, end: End) -> Facts:
         """Return the evidence from the host of one end, or empty evidence if that host did not answer."""
@@ -309,6 +337,10 @@ class Path(msgspec.Struct, frozen=True):
         """Return the devices, routes and counters of one end's host. They are empty if it sent none."""
         return self.of(end).survey or Survey()
 
+    def container(self, end: End) -> Survey:
+        """Return the survey of an end's container. It is empty if meshctl did not inspect the container."""
+        return self.inside.get(end.id, Survey())
+
     def seen(self, end: End, flow: str) -> Seen:
         """Return what happened to the group of traced packets named ``flow``, on the host of ``end``."""
         return self.of(end).seen.get(flow, Seen())
@@ -318,7 +350,16 @@ class Path(msgspec.Struct, frozen=True):
         within = self.subnet and end.ip and ip_address(end.ip) in ip_network(self.subnet)
         return f"{end.ip}/{self.subnet.partition('/')[2]}" if within else ""
 
-    def told(self, end: End) -> bool:
+    def address_of_host(self, end: End) -> str:
+        """Return the tunnel address of an end's host, or "" if it is not known."""
+        return self.underlays.get(end.host, Underlay()).address
+
+    def overlap_on(self, host_name: str) -> Step | None:
+        """Return the named host's report of a route that overlaps the network, if it has one."""
+        overlaps = (*self.of(self.source).overlaps, *self.of(self.target).overlaps)
+        return next((each for each in overlaps if each.host == host_name), None)
+
+    def answered(self, end: End) -> bool:
         """Whether an end's host has answered."""
         return isinstance(self.facts.get(end.host), Facts)
 
@@ -349,6 +390,11 @@ class Path(msgspec.Struct, frozen=True):
         """The probed port as text for messages, such as "port 80" or "UDP port 53"."""
         return f"{'UDP ' * self.udp}port {self.port}"
 
+    @property
+    def options(self) -> tuple[object, ...]:
+        """The options of `meshctl trace` that select the probed port."""
+        return ("--port", self.port, *["--udp"] * self.udp) if self.port else ()
+
     def devices(self) -> Iterator[tuple[str, Device]]:
         """Yield each surveyed device that the path uses, with the name of its host or container."""
         unused = () if self.tunnelled or not self.routed else ("underlay", "tunnel", "vxlan")
@@ -357,7 +403,7 @@ class Path(msgspec.Struct, frozen=True):
                 if role not in unused and not role.startswith("interface "):
                     yield end.host_name, device
         for end in (self.source, self.target):
-            inside = self.inside.get(end.id, Survey()).devices.get("interface")
+            inside = self.container(end).devices.get("interface")
             if interface := inside or self.survey(end).devices.get(f"interface {end.id}"):
                 yield end.name, interface
 

@@ -5,9 +5,9 @@ from functools import partial
 
 from meshd.diagnose import doctor, evidence, relay, replaced
 from meshd.diagnose.routes import ROUTES
+from meshd.diagnose.targets import Context
 from meshd.feature import Feature
 from meshd.model import Kind
-from meshd.runtime.cluster import Cluster
 from meshd.runtime.hooks import Hooks, Job
 from meshd.runtime.reports import Outranked
 from meshd.state import edits
@@ -18,9 +18,9 @@ class DiagnoseFeature(Feature):
 
     routes = (*ROUTES, replaced.ROUTE)
 
-    def __init__(self, cluster: Cluster) -> None:
-        self.cluster = cluster
-        self.notices = replaced.Notices(cluster)
+    def __init__(self, examiner: doctor.Doctor, context: Context) -> None:
+        self.cluster, self.examiner, self.context = context.cluster, examiner, context
+        self.notices = replaced.Notices(self.cluster)
 
     def hooks(self) -> Iterator[Hooks]:
         """Answer other hosts' queries, and follow edits that were replaced."""
@@ -32,5 +32,5 @@ class DiagnoseFeature(Feature):
             on_record=dict.fromkeys(edits.KINDS, notices.changed),
             on_event={Outranked: lambda event: notices.check(event.item)},
             jobs=[Job(notices.review)],
-            queries=[*doctor.handlers(cluster), *evidence.handlers(cluster), relaying],
+            queries=[*doctor.handlers(self.examiner), *evidence.handlers(cluster), relaying],
         )

@@ -1,7 +1,7 @@
-"""The checks of `meshctl doctor` that ask the kernel whether this host can reach its own containers.
+"""The checks of `meshctl doctor` that ask the kernel whether this host reaches its containers and peers.
 
 They send no probes. They report a route that bypasses a network's bridge or overlaps its subnet, a bridge
-port that does not forward, and a rate limit on the interface to the other hosts.
+port that does not forward, and a rate limit or a reverse path filter on the interface to the other hosts.
 """
 
 import itertools
@@ -13,19 +13,22 @@ import structlog
 
 from meshd import shell
 from meshd.diagnose import causes, survey
-from meshd.diagnose.causes import Place
-from meshd.diagnose.facts import Step, Survey
+from meshd.diagnose.checks import RP_FILTER_DROPS
+from meshd.diagnose.facts import Survey
+from meshd.diagnose.faults import Fault, Place
 from meshd.diagnose.routing import Packet
 from meshd.model import Endpoint, text_ip
 from meshd.networks import overlaps
 from meshd.plan import names
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.hooks import WARN, Finding
+from meshd.swim.members import State
 
 log = structlog.get_logger("meshd.trace")
 
-ENDPOINTS_MAX = 32  # the most endpoints to check; each costs several netlink requests
+ENDPOINTS_MAX = 32  # the most endpoints, and the most peers, to check; each costs several netlink requests
 FINDINGS_MAX = 3
+STRICT = 1  # the value of rp_filter that requires the route back to use the interface of arrival
 OWN_DEVICE = re.compile(r"m[a-z][0-9a-f]{8}")
 
 
@@ -36,21 +39,28 @@ async def findings(cluster: Cluster) -> list[Finding]:
         for id_, at in itertools.islice(cluster.attachments.items(), ENDPOINTS_MAX)
         if at.host_if.startswith(names.VETH) and id_ in cluster.endpoints
     }
-    if not ports or cluster.me not in cluster.hosts:
+    others = (each for each in cluster.members.values() if each.id != cluster.me and each.state != State.LEFT)
+    suspects = sorted(others, key=lambda each: each.state == State.ALIVE)[:ENDPOINTS_MAX]
+    peers = {each.address.host: cluster.host_name(each.id) for each in suspects}
+    if not (ports or peers) or cluster.me not in cluster.hosts:
         return []
     devices = {name: name for name in (*ports, *(names.bridge(each.network) for each in ports.values()))}
     devices["underlay"] = cluster.hosts[cluster.me].card
     packets = {ip: Packet(ip) for each in ports.values() for ip in map(text_ip, each.ips)}
+    own = text_ip(cluster.hosts[cluster.me].vtep)
+    packets |= {ip: Packet(ip, own) for ip in peers}
     try:
         found = await cluster.reconciler.in_kernel_thread(
-            survey.survey, devices, packets, survey.Counters({}, {}, {})
+            survey.survey, devices, packets, survey.Counters({RP_FILTER_DROPS: 0}, {}, {})
         )
         overlapping = await overlaps.read(cluster, overlaps.in_use(cluster))
     except Exception:  # pyroute2 may fail on a newer kernel's messages; doctor's other checks still run
         log.exception("survey failed")
         return []
     host = Place(cluster.host_name(cluster.me))
-    faults = (step for port, each in ports.items() for step in _faults(cluster, host, found, port, each))
+    faults = itertools.chain(
+        _filtered(host, found, peers), *(_faults(cluster, host, found, *each) for each in ports.items())
+    )
     result = [
         Finding("routes", WARN, each.detail, each.command) for each in itertools.islice(faults, FINDINGS_MAX)
     ]
@@ -66,7 +76,17 @@ async def findings(cluster: Cluster) -> list[Finding]:
     return result
 
 
-def _faults(cluster: Cluster, host: Place, found: Survey, port: str, endpoint: Endpoint) -> Iterator[Step]:
+def _filtered(host: Place, found: Survey, peers: dict[str, str]) -> Iterator[Fault]:
+    """Report a strict rp_filter that has dropped packets, if the route to a peer bypasses this host's NIC."""
+    nic = found.device("underlay")
+    mode = max(nic.rp_filter, found.settings.get("net.ipv4.conf.all.rp_filter", 0))
+    if nic.name and mode == STRICT and RP_FILTER_DROPS in found.counters:
+        for ip, name in peers.items():
+            if (route := found.routes.get(ip)) and ":" not in ip and route.device not in ("", nic.name):
+                yield causes.reverse_path(host, nic.name, f"packets, probably from {name}")
+
+
+def _faults(cluster: Cluster, host: Place, found: Survey, port: str, endpoint: Endpoint) -> Iterator[Fault]:
     bridge, network = (
         found.devices.get(names.bridge(endpoint.network)),
         cluster.networks.get(endpoint.network),

@@ -67,9 +67,9 @@ def examine(asked: Inquiry) -> Survey:
     if asked.name and ip_address(asked.peer).is_loopback:
         flows = _forwarder_flows(asked)
     queue: list[int] = []
-    before, echoes = survey.read_counters(), OwnEvents()
-    with closing(Firewall(echoes)) as firewall:
-        watch = packetwatch.PacketWatch(firewall, echoes, TABLE)
+    before, own_events = survey.read_counters(), OwnEvents()
+    with closing(Firewall(own_events)) as firewall:
+        watch = packetwatch.PacketWatch(firewall, own_events, TABLE)
         with suppress(KernelError):  # routes and counters are useful even if packets cannot be traced
             watch.begin("", flows, [device])
         try:
@@ -77,7 +77,7 @@ def examine(asked: Inquiry) -> Survey:
                 queue.append(sum(each.waiting for each in _listeners(socket.IPPROTO_TCP, asked.port)))
                 time.sleep(WATCH_S / QUEUE_READS)
         finally:
-            seen = {flow: from_sight(sight) for flow, sight in watch.end("").items()}
+            seen = {flow: to_seen(result) for flow, result in watch.end("").items()}
     packet = routing.Packet(
         seen.get("forwarded", Seen()).headers.get("sent", ("", asked.peer))[1],
         asked.sender or (asked.address if device else ""),
@@ -110,9 +110,9 @@ def _forwarder_flows(asked: Inquiry) -> dict[str, list[str]]:
     }
 
 
-def from_sight(sight: packetwatch.FlowTrace) -> Seen:
+def to_seen(result: packetwatch.FlowTrace) -> Seen:
     """Convert the result of tracing one flow to ``Seen``, the type that is sent as JSON."""
-    fields = sight._asdict()
+    fields = result._asdict()
     rules = {name: fields[name]._asdict() for name in ("dropped_by", "changed_by") if fields[name]}
     return msgspec.convert(fields | rules, Seen)
 

@@ -5,6 +5,7 @@ puts these findings before any diagnosis that rests on silence.
 """
 
 from collections.abc import Iterator
+from socket import AF_INET, AF_INET6, SO_PRIORITY, SOL_SOCKET
 
 import trio
 
@@ -24,11 +25,19 @@ JUST_HEARD_S = 5.0  # a host whose datagram arrived within this time is taken to
 ISOLATING = {admission_checks.REFUSED: "host", FORGOTTEN: "member", ownaddress.ALARM: "host"}
 
 
-async def connect(ip: str, port: int) -> None:
-    """Open and close a TCP connection. Raises OSError, trio.TooSlowError."""
-    family = trio.socket.AF_INET6 if ":" in ip else trio.socket.AF_INET
-    with trio.fail_after(CONNECT_S), trio.socket.socket(family) as sock:
-        await sock.connect((ip, port))
+async def connect(ip: str, port: int, timeout_s: float = CONNECT_S, priority: int = 0) -> Answer:
+    """Open and close a TCP connection, and return how it went. ``priority`` is the socket's SO_PRIORITY."""
+    try:
+        with trio.fail_after(timeout_s), trio.socket.socket(AF_INET6 if ":" in ip else AF_INET) as sock:
+            sock.setsockopt(SOL_SOCKET, SO_PRIORITY, priority)
+            await sock.connect((ip, port))
+    except ConnectionRefusedError:
+        return "refused"
+    except trio.TooSlowError:
+        return "silent"
+    except OSError:
+        return "unreachable"
+    return "answered"
 
 
 async def obstacles(cluster: Cluster, host: HostId) -> tuple[Step, ...]:
@@ -98,24 +107,14 @@ async def _wrong_address(cluster: Cluster, other: Member) -> list[Step]:
     source, advertised = cluster.node.heard_from.get(other.id), other.address
     if source is None or source.packed == advertised.packed:
         return []
-    if (answer := await _answer(advertised.host, advertised.port)) == "answered":
+    if (answer := await connect(advertised.host, advertised.port)) == "answered":
         return []
     name = cluster.host_name(other.id)
     detail = f"{name} advertises {advertised.host}, where meshd does not answer, "
     detail += f"but its gossip comes from {source.host}: the advertised address is probably wrong"
     remedy = f'on {name}, set [gossip] advertise = "{source.host}", then: meshctl reload'
-    if await _answer(source.host, advertised.port) != "answered":
+    if await connect(source.host, advertised.port) != "answered":
         if answer == "refused" or other.last_seen is None or cluster.now() - other.last_seen > JUST_HEARD_S:
             return []
         remedy = f"if the other hosts can reach {name} at {source.host}: {remedy}"
     return [Step("address", "wrong", detail, name, remedy)]
-
-
-async def _answer(ip: str, port: int) -> Answer:
-    try:
-        await connect(ip, port)
-    except ConnectionRefusedError:
-        return "refused"
-    except (OSError, trio.TooSlowError):
-        return "silent"
-    return "answered"

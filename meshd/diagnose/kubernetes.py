@@ -2,11 +2,11 @@
 
 import os
 from collections.abc import Iterator, Sequence
-from typing import NamedTuple
 
 from meshd.model import NetworkId, text_first
 from meshd.plan import names
 from meshd.runtime.cluster import Cluster
+from meshd.runtime.hooks import OK, WARN, Finding
 from meshd.runtime.tables import Tables
 from meshd.state import pods
 from meshd.state.networks.kubernetes import is_kubernetes
@@ -16,16 +16,7 @@ PLUGIN_DIRS = ("/opt/cni/bin", "/usr/lib/cni", "/usr/libexec/cni", "/var/lib/ran
 """Where runtimes look for CNI plugins, the usual folder first."""
 
 
-class Check(NamedTuple):
-    """One line of the report."""
-
-    name: str
-    passed: bool
-    detail: str
-    remedy: str = ""  # a shell command that fixes the problem, if there is one
-
-
-def checks(cluster: Cluster) -> Iterator[Check]:
+def checks(cluster: Cluster) -> Iterator[Finding]:
     """Yield the checks that apply to this host."""
     pod_networks = [
         id_ for id_, each in cluster.networks.items() if is_kubernetes(each) and not each.removing
@@ -36,7 +27,7 @@ def checks(cluster: Cluster) -> Iterator[Check]:
             f"pods run on network {name}, which was created without --kubernetes: Services and NodePorts can "
             "fail; move them to a pod network (docs/kubernetes.md)"
         )
-        yield Check("Kubernetes network", False, detail)
+        yield Finding("Kubernetes network", WARN, detail)
     for id_ in pod_networks:
         yield _nodes(cluster, id_)
     if pod_networks or unfit:
@@ -52,7 +43,7 @@ def _ordinary_networks_with_pods(tables: Tables) -> list[str]:
     return sorted(network.name for network in networks if not is_kubernetes(network))
 
 
-def _nodes(cluster: Cluster, network: NetworkId) -> Check:
+def _nodes(cluster: Cluster, network: NetworkId) -> Finding:
     """Check that every live host has a --host-access endpoint on the pod network, to reach the pods."""
     name, device, endpoints = cluster.networks[network].name, names.host(network), cluster.endpoints
     missing = sorted(
@@ -61,34 +52,34 @@ def _nodes(cluster: Cluster, network: NetworkId) -> Check:
         if not any(endpoints[id_].ifname == device for id_ in endpoints.at(network, host))
     )
     if not missing:
-        return Check("Kubernetes network", True, f"every live host has an address on {name}")
+        return Finding("Kubernetes network", OK, f"every live host has an address on {name}")
     detail = (
         f"no address on {name}, and so no route to pods: {text_first(missing, HOSTS_NAMED)}; "
         "upgrade meshd there if it predates --kubernetes, otherwise read its log"
     )
-    return Check("Kubernetes network", False, detail)
+    return Finding("Kubernetes network", WARN, detail)
 
 
-def _bridge_netfilter(cluster: Cluster) -> Check:
+def _bridge_netfilter(cluster: Cluster) -> Finding:
     name = "Kubernetes br_netfilter"
     if cluster.bridge_netfilter:
-        return Check(name, True, "loaded")
+        return Finding(name, OK, "loaded")
     detail = (
         "br_netfilter is not loaded: Service backends see the node's address instead of the calling pod's"
     )
-    return Check(name, False, detail, "modprobe br_netfilter")
+    return Finding(name, WARN, detail, "modprobe br_netfilter")
 
 
-def _loopback(plugin_dirs: Sequence[str]) -> Check:
+def _loopback(plugin_dirs: Sequence[str]) -> Finding:
     """Check that the CNI loopback plugin is in the same directory as meshd's plugin."""
     name = "Kubernetes plugins"
     used = [folder for folder in plugin_dirs if os.path.exists(f"{folder}/meshd")] or plugin_dirs[:1]
     for folder in used:
         if os.path.exists(f"{folder}/loopback"):
-            return Check(name, True, f"loopback is in {folder}")
+            return Finding(name, OK, f"loopback is in {folder}")
     detail = (
         f"{used[0]} has no loopback plugin, without which containerd starts no pod; if this host is a node, "
         "install it from the CNI reference plugins"
     )
     packaged = [folder for folder in plugin_dirs if os.path.exists(f"{folder}/loopback")]
-    return Check(name, False, detail, f"install -D -t {used[0]} {packaged[0]}/loopback" if packaged else "")
+    return Finding(name, WARN, detail, f"install -D -t {used[0]} {packaged[0]}/loopback" if packaged else "")

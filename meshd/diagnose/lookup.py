@@ -1,18 +1,31 @@
-"""Explains why a container cannot resolve a name."""
+"""The stage of a trace that explains why a container cannot resolve a name.
 
-import msgspec
+A resolver on the container's loopback interface, such as Docker's at 127.0.0.11, forwards the queries that it
+cannot answer. inside.py traces the forwarded queries too, which shows the upstream resolver. NAT rules on the
+loopback interface are never blamed, because Docker's resolver depends on some.
+"""
+
+from collections.abc import Sequence
+from ipaddress import ip_address
+
+from msgspec.structs import replace
 
 from meshd import shell
-from meshd.diagnose import causes, trace
-from meshd.diagnose.facts import End, Seen, Step, Survey, Verdict
-from meshd.diagnose.journey import DNS_PORT
-from meshd.diagnose.trace import Lookup, TraceRequest
+from meshd.diagnose import causes, collect
+from meshd.diagnose.checks import follow
+from meshd.diagnose.evidence import TRANSLATED_MAX
+from meshd.diagnose.facts import End, Path, Seen
+from meshd.diagnose.faults import Cause, Certainty, Fault, Place, best
+from meshd.diagnose.legs import DNS_PORT, LOOP, RECEIVE, SEND, Part, Traffic, Way
+from meshd.diagnose.path import examine
+from meshd.diagnose.requests import Lookup
+from meshd.diagnose.targets import Trace
 from meshd.dns import outage
-from meshd.dns.server import ALARM, Resolver
+from meshd.dns.server import ALARM
 from meshd.dns.zone import DOMAIN
-from meshd.plan.names import NAME_PORT, NAME_SERVERS
-from meshd.runtime.cluster import Cluster
+from meshd.plan.names import DOCKER_RESOLVER, NAME_PORT, NAME_SERVERS
 
+MESHD = NAME_SERVERS[0]
 RESULTS = {
     "unknown": "does not know the name",
     "failed": "answers with an error such as SERVFAIL or REFUSED",
@@ -20,80 +33,123 @@ RESULTS = {
     "silent": "does not answer",
     "unreachable": "cannot be reached",
 }
+NOT_FORWARDED = "without --dns, Docker may send it from the host, or have no route on an internal network"
 
 
-async def diagnose(cluster: Cluster, request: TraceRequest, lookup: Lookup) -> Verdict:
-    """Diagnose a failed query to the resolver ``request.target``. Raises NotFound, Conflict."""
-    source, resolver = (await trace.ends(cluster, request.source, request.target)).source, request.target
-    symptom = f"{source.name} cannot resolve {lookup.name}"
-    result = f"its resolver {resolver} {RESULTS[lookup.answer]}"
-    server, here, inner = (
-        cluster.part(Resolver),
-        source.host == cluster.me.hex(),
-        lookup.name.endswith(DOMAIN),
-    )
+async def diagnose(trace: Trace, lookup: Lookup) -> Fault:
+    """Diagnose a failed query to the resolver that is the trace's target."""
+    source, local, via = trace.source, trace.target.ip, ""
+    path = replace(collect.probed(trace), port=DNS_PORT, udp=True, reply=None)
+    fault = None
+    if ip_address(local).is_loopback:
+        seen = (inside := path.container(source)).seen
+        forwarded, answers = seen.get("forwarded", Seen()), seen.get("answers", Seen())
+        upstream = forwarded.headers["sent"][1] if "sent" in forwarded.headers else ""
+        fault = _forwarder(trace, path, lookup, upstream)
+        # meshctl keeps querying the forwarder, so the forwarded queries serve as the probes from here on.
+        onward = {source.id: replace(inside, seen={"out": forwarded, "in": answers})} if upstream else {}
+        path = replace(path, target=End("", upstream or local), inside=onward)
+        via = f" ({local} forwards to {upstream})" if upstream and not fault else ""
+    path = replace(path, target=End(f"its resolver {path.target.ip}", path.target.ip))
+    fault = fault or await _resolver(trace, path, lookup)
+    joint = "; the cause is unknown:" if fault.certainty is Certainty.SYMPTOM else ":"
+    return replace(fault, detail=f"{source.name} cannot resolve {lookup.name}{joint} {fault.detail}{via}")
 
-    def wrong(detail: str, remedy: str) -> Verdict:
-        return Verdict(False, detail, remedy, [Step("name", "wrong", detail, source.host_name, remedy)])
 
-    for alarm in cluster.alarms.active() if here and (inner or resolver in NAME_SERVERS) else ():
+async def _resolver(trace: Trace, path: Path, lookup: Lookup) -> Fault:
+    """Find out why a resolver outside the container does not answer."""
+    cluster, server, source, resolver = trace.cluster, trace.context.resolver, path.source, path.target.ip
+    result, inner = f"its resolver {resolver} {RESULTS[lookup.answer]}", lookup.name.endswith(DOMAIN)
+
+    def wrong(detail: str, remedy: str, certainty: Certainty = Certainty.SEEN) -> Fault:
+        return Fault(Cause.NAME, detail, source.host_name, remedy, certainty=certainty)
+
+    for alarm in cluster.alarms.active() if not path.remote and (inner or resolver in NAME_SERVERS) else ():
         if alarm.kind is ALARM:
-            advice = alarm.advice or "meshctl doctor"
-            return wrong(f"{symptom}, as {alarm.summary}", f"on {source.host_name}, {advice}")
-    if here and not inner and lookup.direct == "unknown" and not server.relays_for(source.ip):
+            return wrong(alarm.summary, f"on {source.host_name}, {alarm.advice or 'meshctl doctor'}")
+    relayed = not path.remote and not inner
+    if relayed and lookup.direct == "unknown" and not server.relays_for(source.ip):
         return wrong(
-            f"{symptom}: {source.name} is only on internal networks, where only cluster names resolve",
+            f"{source.name} is only on internal networks, where only cluster names resolve",
             f"check the name; for outside names, attach {source.name} to a network that is not internal",
         )
-    upstream = server.upstream_for(resolver) if here and not inner else ()
-    faults: list[Step] = []
-    if lookup.answer != "unknown":
-        queries = msgspec.structs.replace(request, port=DNS_PORT, udp=True)
-        target, to = End(f"its resolver {resolver}", resolver), [(each, NAME_PORT) for each in NAME_SERVERS]
-        faults = await trace.translated_faults(cluster, queries, source, target, to, upstream)
-        # Any other resolver may be the VPN's own, whose queries belong in the tunnel.
-        if not faults and resolver in (*NAME_SERVERS, *server.redirected):
-            faults = _diverted(source, request.inside.get(source.id, Survey()))
+    upstream = server.upstream_for(resolver) if relayed else ()
+    fault = None if lookup.answer == "unknown" else await _follow(trace, path, upstream)
     # A resolver that is silent about one name may only be waiting for that domain's name servers.
-    if faults and not (faults[0].step == "resolver" and await outage.any_answers(upstream)):
-        step = msgspec.structs.replace(faults[0], detail=f"{symptom}: {faults[0].detail}")
-        return Verdict(False, step.detail, step.remedy, [step])
+    if fault and not (fault.cause is Cause.RESOLVER and await outage.any_answers(upstream)):
+        return fault
     if lookup.direct == "answered":
-        remedy = (
-            f"put `nameserver {NAME_SERVERS[0]}` first in {source.name}'s /etc/resolv.conf (Docker: --dns)"
-        )
+        remedy = f"put `nameserver {MESHD}` first in {source.name}'s /etc/resolv.conf (Docker: --dns)"
         if resolver not in server.redirected:
             remedy += "; meshd redirects only queries for the host's own resolvers"
-        return wrong(f"{symptom}: {result}, while meshd's name server {NAME_SERVERS[0]} answers it", remedy)
+        return wrong(f"{result}, while meshd's name server {MESHD} answers it", remedy)
     if lookup.answer == lookup.direct == "unknown":
         family = "IPv6" if ":" in source.ip else "IPv4"
-        return wrong(
-            f"{symptom}: {result}, or has no {family} address for it", "check the name and its DNS record"
-        )
-    detail = f"{symptom}; the cause is unknown: {result}"
+        return wrong(f"{result}, or has no {family} address for it", "check the name and its DNS record")
     if resolver not in NAME_SERVERS:
-        detail += f", and meshd's name server {NAME_SERVERS[0]} {RESULTS[lookup.direct]}"
+        result += f", and meshd's name server {MESHD} {RESULTS[lookup.direct]}"
+    if upstream:
+        result += f"; meshd relays such names to {', '.join(upstream)}, which "
+        if fault or await outage.any_answers(upstream):
+            result += "answers other queries: the name's domain may be broken, "
+            result += "or the container's network may not reach that resolver"
+        else:
+            result += "fails other queries too"
     test = shell.command("dig", f"@{upstream[0] if upstream else resolver}", lookup.name)
-    remedy = f"test that resolver on {source.host_name}: {test}"
-    if not upstream:
-        return wrong(detail, remedy)
-    detail += f"; meshd relays such names to {', '.join(upstream)}, "
-    if faults or await outage.any_answers(upstream):
-        detail += (
-            "which answers other queries: the name's domain may be broken, "
-            "or the container's network may not reach that resolver"
-        )
-    else:
-        detail += "which fails other queries too"
-    return wrong(detail, remedy)
+    return wrong(result, f"test that resolver on {source.host_name}: {test}", Certainty.SYMPTOM)
 
 
-def _diverted(source: End, inside: Survey) -> list[Step]:
-    """Report a routing rule, such as a VPN client's, that sends unanswered queries out of another device."""
+async def _follow(trace: Trace, path: Path, upstream: Sequence[str]) -> Fault | None:
+    """Follow the queries to meshd's name server, and from there to the resolvers ``upstream``."""
+    resolver, inside = path.target.ip, path.container(path.source)
+    path = replace(path, upstream=(*upstream[:TRANSLATED_MAX],))
+    path = collect.translated(path, NAME_SERVERS, NAME_PORT)
+    fault = best(examine(await collect.with_evidence(trace.cluster, path, trace.network)))
+    if fault is not None and fault.certainty <= Certainty.SILENCE:
+        return fault
+    # A routing rule, such as a VPN client's, may divert the queries. Another resolver may be the VPN's own.
     route, device = inside.routes.get("out"), inside.devices.get("interface")
-    if route is None or device is None or inside.seen.get("in", Seen()).stages:
-        return []
-    if not route.rule or route.kind != "unicast" or route.device == device.name:
-        return []
+    ours = resolver in (*NAME_SERVERS, *trace.context.resolver.redirected)
+    if not (ours and route and device) or inside.seen.get("in", Seen()).stages:
+        return None
     why = f"although meshd answers the queries to that resolver on {device.name}"
-    return [causes.wrong_route(causes.Place.of(source), route, why)]
+    diverted = route.rule and route.kind == "unicast" and route.device != device.name
+    return causes.wrong_route(Place.of(path.source), route, why) if diverted else None
+
+
+def _forwarder(trace: Trace, path: Path, lookup: Lookup, upstream: str) -> Fault | None:
+    """Report a fault of the container's resolver on loopback, which forwards to ``upstream``."""
+    server, place, local = trace.context.resolver, Place.of(path.source), path.target.ip
+    docker, inside = local == DOCKER_RESOLVER, path.container(path.source)
+    resolver = f"Docker's resolver {local}" if docker else f"its resolver {local}"
+    remedy = f"put `nameserver {MESHD}` first in {place}'s /etc/resolv.conf"
+    way = Way(path, "out")
+    legs = (
+        replace(way.inside(path.source, Part.OTHER, span, flow), what=what, traffic=Traffic.dns())
+        for flow, span, what in (
+            ("out", LOOP, f"its queries to {resolver}"),
+            ("forwarded", SEND, f"the queries that {resolver} forwards to {upstream}"),
+            ("answers", RECEIVE, f"the answers from {upstream} to {resolver}"),
+        )
+    )
+    if fault := best(follow(legs)):
+        return fault
+    # meshd's proxy in a container turns a refusal by Docker's resolver into SERVFAIL.
+    proxy = server.proxy_of(bytes.fromhex(path.source.id)) if docker else None
+    if lookup.answer == "refused" or (lookup.answer == "failed" and proxy and proxy.docker_refuses):
+        detail = f"nothing listens at {resolver}"
+        if docker:
+            detail += f": either dockerd is not running, or a program in {place} has flushed the NAT rules"
+            remedy = f"on {place.host}, start Docker if it is stopped; otherwise restart the container"
+        return Fault(Cause.NAME, detail, place.host, remedy)
+    if lookup.direct != "answered" or (docker and upstream in (*NAME_SERVERS, *server.redirected)):
+        return None
+    detail = f"{resolver} {RESULTS[lookup.answer]}, while meshd's name server answers it; "
+    if upstream:
+        detail += f"{local} forwards the query to {upstream}"
+        detail += "" if inside.seen.get("answers", Seen()).stages else ", and no answer comes back"
+    else:
+        detail += f"no forwarded query was seen in {place}" + f" ({NOT_FORWARDED})" * docker
+    if docker:
+        remedy = f"recreate the container with --dns {MESHD} as its first resolver"
+    return Fault(Cause.NAME, detail, place.host, remedy)

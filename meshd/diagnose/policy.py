@@ -1,60 +1,46 @@
-"""Adds the network policy's verdict to the result of `meshctl trace`."""
+"""The stage of a trace that asks each network policy whether it allows the flow (state/rulings.py)."""
 
-import msgspec
-
-from meshd.diagnose import services, trace
-from meshd.diagnose.facts import Step, Verdict
-from meshd.diagnose.trace import Ends, TraceRequest
-from meshd.policy.context import PolicyContext
-from meshd.policy.records import Policies
-from meshd.policy.scenes import Judgement, judge_trace
-from meshd.runtime.cluster import Cluster
+from meshd.diagnose.facts import End, Step
+from meshd.diagnose.faults import Cause, Fault, Finding
+from meshd.diagnose.targets import Trace, same_container
+from meshd.state.rulings import Flow, Ruling
 
 
-async def ends(cluster: Cluster, source: str, target: str) -> Ends:
-    """Resolve the source and target of a trace.
-
-    If the network policy denies pings between them, the result's ``mtu`` is 0, so meshctl skips the MTU test.
-    """
-    found = await services.ends(cluster, source, target)
-    ping = await _judge(cluster, found, 0)
-    return msgspec.structs.replace(found, mtu=0) if ping is not None and ping.remedy else found
-
-
-async def diagnose(cluster: Cluster, request: TraceRequest) -> Verdict:
-    """Diagnose a path. If network policy denies the path, report only that. Raises NotFound, Conflict."""
-    if not any(policy.isolations for policy in cluster.part(Policies).networks.values()):
-        return await services.diagnose(cluster, request)
-    found = await services.ends(cluster, request.source, request.target)
-    judged = await _judge(cluster, found, request.port or found.port, udp=request.udp)
-    if judged is None:
-        return await services.diagnose(cluster, request)
-    if judged.allowed:
-        verdict = await services.diagnose(cluster, request)
-        steps = [*verdict.steps[:2], Step("policy", "ok", judged.reason), *verdict.steps[2:]]
-        return msgspec.structs.replace(verdict, steps=steps, remedy=verdict.remedy or judged.remedy)
-    source, target = found.source, found.target
-    what, remedy = f"the policy denies {judged.reason}", judged.remedy
-    if target.id and request.reply is not None and request.reply.well:
-        what, remedy = f"{target.name} answers although {what}", "meshctl doctor --all"
-    steps = [
-        Step("from", "ok", f"{source.name} ({source.ip}) on {judged.network}", source.host_name),
-        Step(
-            "to",
-            "ok",
-            target.ip if target.name == target.ip else f"{target.name} ({target.ip})",
-            target.host_name,
-        ),
-        Step("policy", "wrong", what, remedy=remedy),
-    ]
-    return Verdict(False, what, remedy, steps)
+async def rulings(trace: Trace, port: int) -> list[Ruling]:
+    """Return the verdicts of the policies that apply between a trace's ends. ``port`` is 0 for a ping."""
+    cluster, ends = trace.cluster, (trace.source, trace.target)
+    source, target = (cluster.endpoints.get(bytes.fromhex(end.id)) for end in ends)
+    if source is None or not trace.target.ip or (target is not None and target.network != source.network):
+        return []
+    if same_container(cluster, *(end.id for end in ends)):
+        return []  # the packets never leave the container
+    return await _ask(trace, Flow(source, trace.source.ip, target, trace.target.ip, port, trace.request.udp))
 
 
-async def _judge(cluster: Cluster, found: Ends, port: int, *, udp: bool = False) -> Judgement | None:
-    """Return the network policy's verdict on a path, or None if no policy applies to the path."""
-    source, target = (cluster.endpoints.get(bytes.fromhex(end.id)) for end in (found.source, found.target))
-    if source is None or not found.target.ip or (target is not None and target.network != source.network):
-        return None
-    if trace.same_container(cluster, found.source.id, found.target.id):
-        return None  # the packets never leave the container
-    return await judge_trace(cluster.part(PolicyContext), source, target, found.target.ip, port, udp=udp)
+async def diagnose(trace: Trace) -> list[Finding]:
+    """Report the policies' verdicts on the traced flow."""
+    reply, found = trace.request.reply, list[Finding]()
+    for each in await rulings(trace, trace.port):
+        if each.allowed:
+            found.append(Step("policy", "ok", each.reason, remedy=each.remedy))
+        elif trace.target.id and reply is not None and reply.well:
+            what = f"{trace.target.name} answers although the policy denies {each.reason}"
+            found.append(Fault(Cause.POLICY, what, remedy="meshctl doctor --all"))
+        else:
+            found.append(_denial(each))
+    return found
+
+
+async def for_client(trace: Trace, client: str, server: End, port: int) -> list[Fault]:
+    """Report the policies that keep the address ``client`` from the container behind a published port."""
+    target = trace.cluster.endpoints.get(bytes.fromhex(server.id))
+    found = await _ask(trace, Flow(None, client, target, server.ip, port)) if target else []
+    return [_denial(each) for each in found if not each.allowed]
+
+
+async def _ask(trace: Trace, flow: Flow) -> list[Ruling]:
+    return [ruling for judge in trace.context.judges if (ruling := await judge(flow))]
+
+
+def _denial(ruling: Ruling) -> Fault:
+    return Fault(Cause.POLICY, f"the policy denies {ruling.reason}", remedy=ruling.remedy)

@@ -13,7 +13,7 @@ import trio
 
 from meshd import shell
 from meshd.diagnose.evidence import Question, checked
-from meshd.diagnose.facts import LOSS_MIN, HexId, Silence
+from meshd.diagnose.facts import LOSS_MIN, Answer, HexId, Silence
 from meshd.diagnose.known import CONNECT_S, connect
 from meshd.diagnose.path import AWAY, restart_if_hung
 from meshd.errors import BadRequest, MeshdError
@@ -29,6 +29,7 @@ T = TypeVar("T")
 RELAYS_TRIED = 3
 # The connection attempts that measure packet loss. Each gives up before TCP would retransmit its SYN.
 ATTEMPTS, ATTEMPT_EVERY_S, ATTEMPT_S = 16, 0.02, 0.9
+SILENT = ("silent", "unreachable")
 
 RelayedName = Literal["", "path-begin", "path-look", "path-end", "path-examine"]
 
@@ -100,24 +101,20 @@ class Hosts:
         Refusals are no evidence of loss: the kernel limits the rate of a firewall's ICMP rejections, so most
         rejected connections get no answer.
         """
-        address, lost, accepted = self._cluster.node.address_of(bytes.fromhex(host)), set[int](), {-1}
+        address, answers = self._cluster.node.address_of(bytes.fromhex(host)), dict[int, Answer]()
         if address is None:
             return False
 
         async def attempt(number: int) -> None:
-            try:
-                with suppress(ConnectionRefusedError), trio.fail_after(ATTEMPT_S):
-                    await connect(address.host, address.port)
-                    accepted.add(number)
-            except (OSError, trio.TooSlowError):
-                lost.add(number)
+            answers[number] = await connect(address.host, address.port, ATTEMPT_S)
 
         async with trio.open_nursery() as nursery:
             for number in range(ATTEMPTS):
                 nursery.start_soon(attempt, number)
                 await trio.sleep(ATTEMPT_EVERY_S)
         # If no attempt succeeds after the first loss, a frozen daemon's listen queue may have filled up.
-        if len(lost) >= LOSS_MIN and min(lost) < max(accepted):
+        lost = [number for number, answer in answers.items() if answer in SILENT]
+        if len(lost) >= LOSS_MIN and any(answers[each] == "answered" for each in range(min(lost), ATTEMPTS)):
             self.connections_lost = len(lost), ATTEMPTS
         return self.connections_lost is not None
 
@@ -164,15 +161,13 @@ async def _closed(cluster: Cluster, host: HostId) -> Silence | None:
     if address is None or host == cluster.me:
         return None
     back = shell.meshctl("ping", cluster.host_name(cluster.me))
-    try:
-        await connect(address.host, address.port)
-    except ConnectionRefusedError:
+    if (answer := await connect(address.host, address.port)) == "refused":
         why = (
             f"{address} refuses connections: either no daemon runs on {name}, "
             "or it listens on another address or port, or a firewall rejects them"
         )
         return Silence(why, f"on {name}: systemctl start meshd; if it is running already: {back}", True)
-    except (OSError, trio.TooSlowError):
+    if answer in SILENT:
         remedy = (
             f"see that {name} runs, and open UDP and TCP port {address.port} between the hosts; "
             f"to check its own routes and firewall, on {name}: {back}"
@@ -217,10 +212,7 @@ async def _only_port_blocked(cluster: Cluster, host: HostId) -> Silence | None:
         return None
     name, back = cluster.host_name(host), shell.meshctl("ping", cluster.host_name(cluster.me))
     there = f"between the hosts; to check {name}'s firewall, there: {back}"
-    try:
-        with suppress(ConnectionRefusedError):
-            await connect(address.host, PROBE_PORT)
-    except (OSError, trio.TooSlowError):
+    if await connect(address.host, PROBE_PORT) in SILENT:
         member = cluster.members.get(host)
         heard = member.last_seen if member is not None and member.state == State.ALIVE else None
         if heard is None or cluster.now() - heard > 2 * CONNECT_S:

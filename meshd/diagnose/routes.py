@@ -5,8 +5,10 @@ import re
 import msgspec
 
 from meshd.bridges import keeper
-from meshd.diagnose import clients, doctor, forwarder, lookup, paused, policy, services, trace
+from meshd.diagnose import doctor, ends, ping, trace
 from meshd.diagnose.facts import Verdict
+from meshd.diagnose.requests import Ends, PingRequest, TraceRequest
+from meshd.diagnose.targets import Context
 from meshd.errors import BadRequest
 from meshd.hosts import paths
 from meshd.http.route import SWITCH, Call, Query, Route, hosts_named
@@ -35,7 +37,8 @@ class DiffShape(msgspec.Struct, frozen=True):
 async def diff(cluster: Cluster) -> DiffShape:
     """Compare the desired state with the kernel, including missing bridge ports. Raises KernelError."""
     found = await cluster.reconciler.diff()
-    findings = {**found, "missing": [*found["missing"], *await keeper.findings(cluster)]}
+    missing = [Finding(each.object, each.what, each.why, each.remedy) for each in found["missing"]]
+    findings = {**found, "missing": [*missing, *await keeper.findings(cluster)]}
     return DiffShape(not findings["missing"] and not findings["stale"], **findings)
 
 
@@ -44,11 +47,11 @@ async def _get_diff(call: Call) -> DiffShape:
     return await diff(call.cluster)
 
 
-async def _run_doctor(call: Call) -> list[hooks.Finding]:
+async def _run_doctor(examiner: doctor.Doctor, call: Call) -> list[hooks.Finding]:
     """Run the health checks of this host, or of others."""
     host = call.request.query.get("host")
     if host is None and not call.switch("all"):
-        return await doctor.examine(call.cluster)
+        return await doctor.examine(examiner)
     wanted = call.cluster.alive() if host is None else sorted(hosts_named(call.cluster, host))
     return await doctor.examine_all(call.cluster, wanted)
 
@@ -58,40 +61,22 @@ async def _list_paths(call: Call) -> paths.Paths:
     return await paths.between(call.cluster, call.cluster.alive())
 
 
-async def _resolve_trace_ends(call: Call) -> trace.Ends:
+async def _resolve_trace_ends(context: Context, call: Call) -> Ends:
     """Resolve the two ends of a trace."""
-    names = call.request.query["from"], call.request.query["to"]
-    ends = await clients.ends(call.cluster, *names) or await policy.ends(call.cluster, *names)
-    port = call.request.query.get("port")
-    if port is None or ends.target.id:
-        return ends
-    if not re.fullmatch("[0-9]{1,5}", port) or int(port) > 65535:
+    query, port = call.request.query, call.request.query.get("port")
+    if port is not None and (not re.fullmatch("[0-9]{1,5}", port) or int(port) > 65535):
         raise BadRequest("port: not a number from 0 to 65535")
-    behind = await services.behind(call.cluster, ends, names[1], int(port))
-    replicas = await services.replicas(call.cluster, ends.source, names[1], int(port))
-    return msgspec.structs.replace(ends, behind=behind, replicas=replicas)
+    return await ends.ends(context, query["from"], query["to"], None if port is None else int(port))
 
 
-async def _trace(call: Call, body: trace.TraceRequest) -> Verdict:
+async def _trace(context: Context, call: Call, body: TraceRequest) -> Verdict:
     """Diagnose the path from an endpoint to another endpoint, a service or an address."""
-    return await diagnose(call.cluster, body)
+    return await trace.diagnose(context, body)
 
 
-async def diagnose(cluster: Cluster, body: trace.TraceRequest) -> Verdict:
-    """Run a trace."""
-    if body.lookup is not None:
-        explain = forwarder.diagnose if forwarder.is_local(body.target) else lookup.diagnose
-        return await explain(cluster, body, body.lookup)
-    if (outside := await clients.ends(cluster, body.source, body.target)) is not None:
-        return await clients.diagnose(cluster, body, outside)
-    verdict = await paused.review(cluster, body, await policy.diagnose(cluster, body))
-    verdict = await services.warn_if_remote(cluster, body, verdict)
-    return await clients.qualify(cluster, body, verdict)
-
-
-async def _ping(call: Call, body: trace.PingRequest) -> Verdict:
+async def _ping(context: Context, call: Call, body: PingRequest) -> Verdict:
     """Diagnose the path from this host to another."""
-    return await trace.ping(call.cluster, body)
+    return await ping.ping(context, body)
 
 
 ROUTES = (

@@ -15,6 +15,7 @@ from meshd.plan.firewall import isolates_ports
 from meshd.plan.names import NAME_SERVERS
 from meshd.runtime.cluster import Cluster
 from meshd.state import compose, pods
+from meshd.state.compose import Meaning
 from meshd.state.names import Names
 from meshd.state.networks.lan import LAN_DRIVERS
 from meshd.state.readiness import Reach
@@ -206,9 +207,9 @@ class Directory:
             )
         return self._reachable[source, server]
 
-    def is_in_project(self, client: Client, name: str) -> bool:
-        """Return whether the client can reach a container of this name in its own Compose project."""
-        return bool(self._current().in_project(name, client.networks, client.project))
+    def meaning(self, client: Client, name: str) -> Meaning[NetworkId, Endpoint]:
+        """Return the networks whose service a short name stands for, or else the endpoints."""
+        return self._current().meaning(name, client.networks, client)
 
     def is_on_network(self, address: str) -> bool:
         """Return whether an address is on a bridge or overlay network that this host's containers use."""

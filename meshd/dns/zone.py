@@ -8,7 +8,7 @@ import functools
 import ipaddress
 import re
 import struct
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import NamedTuple, Protocol
@@ -17,7 +17,8 @@ from meshd.dns import message
 from meshd.dns.message import NOERROR, NXDOMAIN, Answer
 from meshd.model import Endpoint, EndpointId, Network, NetworkId
 from meshd.state import pods, readiness
-from meshd.state.compose import origin
+from meshd.state.compose import Meaning, meaning
+from meshd.state.labels import Labels
 from meshd.state.names import Names, parents_of
 
 DOMAIN = "mesh.internal"
@@ -133,24 +134,29 @@ class Zone:
         return found
 
     def _lookup(self, name: str, networks: Collection[NetworkId], client: Client) -> Collection[bytes] | None:
-        """Look up one name: as a service, then as an endpoint, then as all.SERVICE or BACKEND.SERVICE.
-
-        The containers of the client's Compose project come before other projects' services and containers.
-        """
-        own = self.in_project(name, networks, client.project)
-        if (services := self.services) and (having := [n for n in networks if services.addresses(n, name)]):
-            usable = [n for n in having if not services.is_foreign(n, name, client.project)]
-            if usable or not own:
-                return [ip for network in usable or having for ip in services.addresses(network, name)]
-        if holders := own or self._named(name, networks, client.namespace):
+        """Look up one name: as a service or an endpoint, then as all.SERVICE or BACKEND.SERVICE."""
+        having, holders = self.meaning(name, networks, client)
+        if having and self.services:
+            return [ip for network in having for ip in self.services.addresses(network, name)]
+        if holders:
             best = readiness.replicas(holders, self.networks, self.reach)
             return dict.fromkeys(ip for endpoint in best for ip in endpoint.ips) or None
         return self._backend_addresses(name, networks)
 
-    def in_project(self, name: str, networks: Collection[NetworkId], project: str) -> list[Endpoint]:
-        """Return the endpoints with this name that belong to a Compose project."""
-        named = self._named(name, networks, "") if project else ()
-        return [each for each in named if origin(each.labels).project == project]
+    def meaning(
+        self, name: str, networks: Collection[NetworkId], client: Client
+    ) -> Meaning[NetworkId, Endpoint]:
+        """Return the networks whose service a name stands for, or else the endpoints that it stands for."""
+        services = {
+            network: self.services.is_foreign(network, name, client.project)
+            for network in networks
+            if self.services and self.services.addresses(network, name)
+        }
+
+        def containers() -> Iterator[tuple[Endpoint, Labels]]:  # searched only if no service has priority
+            yield from ((each, each.labels) for each in self._named(name, networks, client.namespace))
+
+        return meaning(client.project, services, containers())
 
     def _backend_addresses(self, name: str, networks: Collection[NetworkId]) -> list[bytes] | None:
         """Return the addresses of all.SERVICE, or of the one backend that an SRV record's target names."""

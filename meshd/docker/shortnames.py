@@ -43,10 +43,14 @@ def meshd_answers(
     owners = [cluster.attachments[id_].owner for id_ in caller if id_ in cluster.attachments]
     if not all(any(binding.owner(each.network) in owner for owner in owners) for each in others):
         return False  # the name belongs to a container on one of Docker's own networks
-    if services and not any(client.project in _projects(cluster, each.endpoints) for each in others):
-        return True
+    meant = resolver.directory.meaning(client, name)
     has_stranger = any(_projects(cluster, each.endpoints) - {client.project} for each in holders)
-    return has_stranger and resolver.directory.is_in_project(client, name)
+    if any(client.project in _projects(cluster, each.endpoints) for each in others):
+        return has_stranger  # Docker knows a container of the caller's project that is no backend
+    in_project = client.project and any(
+        origin(each.labels).project == client.project for each in meant.containers
+    )
+    return bool(services or (has_stranger and in_project))
 
 
 def _services(cluster: Cluster, table: ServiceTable, client: Client, name: str) -> set[ServiceId]:

@@ -183,12 +183,19 @@ class Kernel(msgspec.Struct):
     firewall: str = ""  # meshd's nftables tables in nft's syntax, with empty sets; "" if they do not exist
 
 
-class Finding(msgspec.Struct, frozen=True):
-    """One line of ``meshctl diff``."""
+class Finding(msgspec.Struct, frozen=True, omit_defaults=True):
+    """One line of ``meshctl diff``. ``remedy`` is present if a command removes the difference."""
 
     object: str
     what: str  # the object, as ip(8) or bridge(8) would describe it
     why: str
+    remedy: str = ""
+
+
+class ClosedChain(Finding, frozen=True):
+    """A finding that another firewall's forward chain drops meshd's traffic."""
+
+    family: str = ""  # the chain's nftables family, or the name of an iptables-legacy program
 
 
 class Dump(msgspec.Struct):

@@ -26,6 +26,7 @@ from meshd.policy.others import OtherPolicy
 from meshd.policy.recorder import Recorder
 from meshd.policy.records import Policies
 from meshd.policy.routes import ROUTES
+from meshd.policy.scenes import judge_flow
 from meshd.policy.served import owner_labels, served
 from meshd.policy.tracker import Tracker
 from meshd.policy.twins import Merger
@@ -37,6 +38,7 @@ from meshd.services.context import ServiceContext
 from meshd.services.declarations import Declarations
 from meshd.services.spec import settings_of
 from meshd.state.internet import host_addresses
+from meshd.state.rulings import Flow, Ruling
 from meshd.state.store import Change
 
 
@@ -77,6 +79,10 @@ class PolicyFeature(Feature):
         )
         resolver.listeners.append(self.enforcer.tables.set_resolvers)
         resolver.directory.watch_of = self.domain_rules.watch_of
+
+    async def judge(self, flow: Flow) -> Ruling | None:
+        """Give `meshctl trace` the policy's verdict on a flow."""
+        return await judge_flow(self.policy_ctx, flow)
 
     metrics: ClassVar[Sequence[Metric["PolicyFeature"]]] = (
         Metric(

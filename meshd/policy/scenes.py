@@ -40,6 +40,7 @@ from meshd.policy.unmatched import advice, no_match, shadowed, unmatched
 from meshd.runtime.cluster import Cluster
 from meshd.state import labels
 from meshd.state.internet import host_addresses
+from meshd.state.rulings import Flow, Ruling
 
 BY_NAME = (Form.NAME, Form.NAME_OR_SERVICE)
 
@@ -213,15 +214,17 @@ def _question(
     return id_, scenes[id_], ends, ports
 
 
-async def judge_trace(
-    ctx: PolicyContext, source: Endpoint, target: Endpoint | None, ip: str, port: int, *, udp: bool = False
-) -> Judgement | None:
-    """Judge the flow that `meshctl trace` probes, which is a ping if ``port`` is 0.
+async def judge_flow(ctx: PolicyContext, flow: Flow) -> Ruling | None:
+    """Judge the flow that `meshctl trace` probes.
 
-    Returns None if the source's network has no isolation, or if the target is a service without backends.
+    Returns None if the network has no isolation, or if the target is a service without backends.
     """
-    if not ctx.policies.of(source.network).isolations:
+    source, target, ip = flow.source, flow.target, flow.target_ip
+    if (end := source or target) is None or not ctx.policies.of(end.network).isolations:
         return None
+    if source is None:
+        found = judge(ctx, flow.source_ip, ip, str(flow.port), end.network.hex())
+        return Ruling(found.allowed, found.reason, found.remedy)
     scene = scene_of(ctx, source.network, None if target is None else [target])
     with contextlib.suppress(Unavailable):  # the trace itself reports a host that does not answer
         scene = scene._replace(
@@ -232,9 +235,10 @@ async def judge_trace(
         return None
     own = next((each for each in source.ips if (len(each) == 16) == (":" in ip)), b"")
     caller = Party(source.name, endpoint_peer(source, own))
-    ports = Ports(UDP if udp else TCP, port, port) if port else Ports(ICMP)
+    ports = Ports(UDP if flow.udp else TCP, flow.port, flow.port) if flow.port else Ports(ICMP)
     outcomes = [outcome for each in called for outcome in scene.outcomes(caller, each, ports)]
-    return _judgement(ctx.cluster, source.network, scene, outcomes, (None, None), ports)
+    found = _judgement(ctx.cluster, source.network, scene, outcomes, (None, None), ports)
+    return Ruling(found.allowed, found.reason, found.remedy)
 
 
 def notes_on(cluster: Cluster, policies: Policies, entries: Sequence[Entry]) -> list[str]:

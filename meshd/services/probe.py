@@ -71,6 +71,11 @@ async def probe(route: Route, check: Check) -> str:
     return failure
 
 
+def connect_failure(port: int, number: int) -> str:
+    """Return the result of a check that failed with an errno. Other hosts compare it: do not reword it."""
+    return f"port {port}: {os.strerror(number).lower()}"
+
+
 async def _run(sock: trio.socket.SocketType, route: Route, check: Check, deadline: float) -> str:
     failure: str = TimedOut(f"port {check.port} does not answer within {check.timeout_s:g} s")
     with trio.move_on_at(deadline):
@@ -84,7 +89,7 @@ async def _run(sock: trio.socket.SocketType, route: Route, check: Check, deadlin
                 stream = trio.SSLStream(stream, _tls(), server_hostname=name, https_compatible=True)
             failure = await _get(stream, Address(route.address, check.port), check)
         except OSError as error:
-            return f"port {check.port}: {os.strerror(error.errno or 0).lower()}"
+            return connect_failure(check.port, error.errno or 0)
         except trio.BrokenResourceError as error:
             if isinstance(cause := error.__cause__, ssl.SSLError):
                 reason = (cause.reason or "connection closed").lower().replace("_", " ")

@@ -10,14 +10,12 @@ from contextvars import ContextVar
 
 import msgspec
 
-from meshd.diagnose import relay, routes, trace
+from meshd.diagnose import ping, relay, trace
 from meshd.dns import outage
-from meshd.dns.server import ALARM, Resolver
+from meshd.dns.server import ALARM
 from meshd.errors import MeshdError
 from meshd.hosts import queries
 from meshd.model import Kind
-from meshd.monitor.prober import Prober
-from meshd.services.table import ServiceTable
 from meshd.wire.items import encode_item
 
 VARIABLE = "MESHD_RECORD_TO"
@@ -47,7 +45,7 @@ def query_key(query, host, request):
 
 
 def install():
-    routes.diagnose, trace.ping = _recorded("trace", routes.diagnose), _recorded("ping", trace.ping)
+    trace.diagnose, ping.ping = _recorded("trace", trace.diagnose), _recorded("ping", ping.ping)
     ask_hosts, ask, any_answers = relay.Hosts.ask, queries.ask, outage.any_answers
 
     async def recorded_ask_hosts(hosts, query, asked, **options):
@@ -81,11 +79,11 @@ def _note(key, outcome):
 
 
 def _recorded(command, diagnose):
-    async def recorded(cluster, request):
-        recording = {"command": command, "request": request, **_state(cluster), "asked": {}}
+    async def recorded(context, request):
+        recording = {"command": command, "request": request, **_state(context), "asked": {}}
         token = _current.set(recording)
         try:
-            verdict = await diagnose(cluster, request)
+            verdict = await diagnose(context, request)
         finally:
             _current.reset(token)
         with open(os.environ[VARIABLE], "ab", buffering=0) as file:  # noqa: ASYNC230
@@ -95,9 +93,9 @@ def _recorded(command, diagnose):
     return recorded
 
 
-def _state(cluster):
+def _state(context):
     """Return the daemon's records, and the state that it derives from something other than records."""
-    resolver, reach = cluster.part(Resolver), cluster.part(ServiceTable)._reach
+    cluster, resolver, reach = context.cluster, context.resolver, context.services._reach
     return {
         "me": cluster.me.hex(),
         "records": [encode_item(item).hex() for item in cluster.store.everything() if item.kind in KINDS],
@@ -107,7 +105,7 @@ def _state(cluster):
         "broken": [(host.hex(), encrypted) for host, encrypted in reach.broken],
         "silent": {id_.hex(): silence.name for id_, silence in reach.silent.items()},
         "outages": [
-            (each.source.hex(), each.target.hex(), each.encrypted) for each in cluster.part(Prober).outages()
+            (each.source.hex(), each.target.hex(), each.encrypted) for each in context.prober.outages()
         ],
         "redirected": [*resolver.redirected],
         "upstream": [*resolver._upstream],

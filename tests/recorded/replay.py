@@ -8,15 +8,15 @@ import pytest
 import trio
 import trio.testing
 
-from meshd.diagnose import relay, routes, trace
+from meshd.diagnose import ping, relay, trace
 from meshd.diagnose.facts import Silence
+from meshd.diagnose.requests import PingRequest, TraceRequest
 from meshd.dns import outage
-from meshd.dns.server import ALARM, Resolver
+from meshd.dns.server import ALARM
 from meshd.errors import Unavailable
 from meshd.hosts import queries
 from meshd.model import Kind
-from meshd.monitor.prober import Outage, Prober
-from meshd.services.table import ServiceTable
+from meshd.monitor.prober import Outage
 from meshd.state import readiness
 from meshd.wire.items import decode_item
 from tests.recorded import files
@@ -30,7 +30,7 @@ class NotRecorded(LookupError):
     """The diagnosis asks a question that it did not ask in the lab, so the case must be recorded again."""
 
 
-def _host(recording):
+def _context(recording):
     items = [decode_item(bytes.fromhex(each), local=True) for each in recording["records"]]
     own = {item.kind: item for item in items if item.id.hex() == recording["me"]}
     host = World(0)._host(own[Kind.MEMBER], own[Kind.HOST], items)
@@ -38,21 +38,21 @@ def _host(recording):
     vxlan = msgspec.structs.replace(host.settings.vxlan, port=recording["vxlan_port"])
     host.settings = msgspec.structs.replace(host.settings, vxlan=vxlan)
 
-    services = host.part(ServiceTable)
+    context = host.features.diagnose.context
+    services, resolver = context.services, context.resolver
     services.set_failed({*map(bytes.fromhex, recording["failed"])})
     services.set_broken({(bytes.fromhex(id_), encrypted) for id_, encrypted in recording["broken"]})
     services.set_silent(
         {bytes.fromhex(id_): readiness.Silence[each] for id_, each in recording["silent"].items()}
     )
     outages = [Outage(*map(bytes.fromhex, ends), encrypted) for *ends, encrypted in recording["outages"]]
-    host.part(Prober).outages = lambda: outages
-    resolver = host.part(Resolver)
+    context.prober.outages = lambda: outages
     resolver._upstream = recording["upstream"]
     resolver._resolvers.redirected = recording["redirected"]
     resolver._resolvers.own = recording["own_resolvers"]
     for summary, hint, remedy in recording["name_alarms"]:
         host.alarms.report(ALARM(summary, hint, remedy=remedy))
-    return host
+    return context
 
 
 async def replay(recording):
@@ -81,18 +81,18 @@ async def replay(recording):
     async def any_answers(_servers):
         return outcome("resolvers answer")
 
-    host = _host(recording)
-    await host.part(Resolver).directory.load()
+    context = _context(recording)
+    await context.resolver.directory.load()
     diagnose, form = {
-        "trace": (routes.diagnose, trace.TraceRequest),
-        "ping": (trace.ping, trace.PingRequest),
+        "trace": (trace.diagnose, TraceRequest),
+        "ping": (ping.ping, PingRequest),
     }[recording["command"]]
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(relay.Hosts, "ask", ask_hosts)
         patch.setattr(queries, "ask", ask)
         patch.setattr(outage, "any_answers", any_answers)
         return files.shown(
-            msgspec.to_builtins(await diagnose(host, msgspec.convert(recording["request"], form)))
+            msgspec.to_builtins(await diagnose(context, msgspec.convert(recording["request"], form)))
         )
 
 

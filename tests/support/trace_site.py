@@ -5,10 +5,11 @@ from ipaddress import ip_address
 import trio
 from msgspec.structs import replace
 
-from meshd.diagnose.trace import PingRequest, TraceRequest, ping, trace
+from meshd.diagnose.ping import ping
+from meshd.diagnose.requests import PingRequest, TraceRequest
 from meshd.hosts import queries
 from meshd.model import Endpoint
-from tests.unit.diagnose.asking import Tcp, connected
+from tests.unit.diagnose.asking import Tcp, connected, trace
 
 
 class Site:
@@ -44,4 +45,4 @@ class Site:
         return await trace(self.one, TraceRequest("web", *more, **fields))
 
     async def ping(self, to):
-        return await ping(self.one, PingRequest(to))
+        return await ping(self.one.features.diagnose.context, PingRequest(to))

@@ -3,13 +3,12 @@
 import trio
 
 from meshd.diagnose.evidence import Question
-from meshd.diagnose.trace import ends
 from meshd.endpoints.request import AttachRequest, Netns
 from meshd.networks.networks import create_network
 from meshd.state.networks.request import NetworkRequest
 from tests.support.cluster import BOOT
 from tests.support.world import attach
-from tests.unit.diagnose.asking import connected
+from tests.unit.diagnose.asking import connected, ends
 
 WATCH = "0123abcd"
 

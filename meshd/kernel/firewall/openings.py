@@ -16,7 +16,7 @@ from meshd.kernel.netlink.own_events import OwnEvents
 from meshd.plan.changes.kinds import NFT, Named
 from meshd.plan.host import openings
 from meshd.plan.host.openings import Addition, Hook
-from meshd.plan.objects import Chain, Finding
+from meshd.plan.objects import Chain, ClosedChain, Finding
 
 WHY_SHUT = "that chain drops traffic forwarded for meshd's networks"
 WHY_MISPLACED = "they are not directly before the chain's default drop"
@@ -45,7 +45,8 @@ class _Difference(NamedTuple):
 
 def named(chain: Chain) -> Named:
     """Return the display name of meshd's rules in a forward chain."""
-    return NFT, f"accept rules for meshd's bridges in chain {chain}"
+    # Earlier versions recognise these rules in another host's trace evidence by the word "accepts".
+    return NFT, f"accepts for our bridges in chain {chain}"
 
 
 class Openings:
@@ -118,19 +119,22 @@ class Openings:
         Raises KernelError.
         """
         firewalls, blocked = self.firewalls(), dict[Chain, KernelError]()
-        missing, stale = [], []
+        missing, stale = list[Finding](), list[Finding]()
         for each in self._differences(firewalls, "forward", blocked):
             if each.want and not each.is_settled:
                 why, refused = (
                     WHY_MISPLACED if each.have else WHY_SHUT,
                     self.blocked["forward"].get(each.chain),
                 )
-                missing.append(Finding(*named(each.chain), f"{why}; {refused.what}" if refused else why))
+                why, remedy = (f"{why}; {refused.what}", refused.remedy) if refused else (why, "")
+                missing.append(ClosedChain(*named(each.chain), why, remedy, each.chain.family))
             elif not each.is_settled:
                 stale.append(Finding(*named(each.chain), WHY_NEEDLESS))
         if self._wanted.get("forward"):
             blocked |= blockers.of_forwarding(firewalls)
-        return missing + [Finding(*named(chain), error.what) for chain, error in blocked.items()], stale
+        for chain, error in blocked.items():
+            missing.append(ClosedChain(*named(chain), error.what, error.remedy, chain.family))
+        return missing, stale
 
     def _kind(self, each: _Difference) -> Literal["added", "removed", "restored", ""]:
         """Name the change that settled a difference. Rules that only moved are not worth a report."""

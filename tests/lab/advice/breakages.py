@@ -159,6 +159,7 @@ IN_CONTAINERS = {
     "near port": nft("near", "inet", "input", "tcp dport 80 reject", "near drops .*reject", NEAR + " --port 80"),
     "near ignores pings": sysctl("near", "net.ipv4.icmp_echo_ignore_all", 1, 0, "near ignores pings", NEAR),
     "near ignores arp": Breakage(
+        "near: ip neigh flush all\n"  # or else its requests teach web the MAC
         "near: sysctl -w net.ipv4.conf.all.arp_ignore=8\nweb: ip neigh flush all",
         "near: sysctl -w net.ipv4.conf.all.arp_ignore=0", "near answers no ARP", NEAR,
     ),
@@ -391,7 +392,7 @@ BETWEEN_HOSTS = {
     "partition": nft(
         "lan", "bridge", "forward", "ip saddr 192.0.2.1 ip daddr 192.0.2.2 drop", "only through a third host"
     ).says("repair the network between"),
-    "narrow path": NARROW.says("widen the path"),
+    "narrow path": NARROW.says("raise the MTU of the path"),
     "narrow path beside a rate limit": both(NARROW, qdisc("host1", "eth0", "tbf rate 1gbit burst 90000 limit 900000", "")).says(
         "check that the burst exceeds", ("host1", "tc -s [^)]*", r"burst (\d{{5}}b|\d\dKb)"), fix=NARROW.undo
     ),
@@ -467,7 +468,4 @@ REMEDIES = {
     "hop limit": "sysctl -w hop_limit=64",
     "uplink's forwarding": "sysctl -w =1",
 }
-"""The fixed words of the command that a breakage's test executes.
-
-tests/unit/diagnose/test_diagnose_remedies.py fails if the source builds a command that is missing here.
-"""
+"""The fixed words of the command that a breakage's test executes."""

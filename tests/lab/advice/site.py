@@ -26,10 +26,7 @@ while True: server.accept()[0].close()
 
 
 def advised(found, words):
-    """Check that a verdict's or step's remedy contains ``words``, and return the remedy.
-
-    The caller then follows the advice. tests/unit/diagnose/test_diagnose_remedies.py looks for these calls.
-    """
+    """Check that a verdict's or step's remedy contains ``words``, and return the remedy."""
     assert words in found["remedy"], found
     return found["remedy"]
 

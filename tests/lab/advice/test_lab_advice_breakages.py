@@ -315,7 +315,9 @@ def test_meshds_report_of_an_unreachable_resolver_is_not_taken_for_the_fault(sit
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("name", "number"), [("host's overlapping subnet", 0), ("port state", 1)])
+@pytest.mark.parametrize(
+    ("name", "number"), [("host's overlapping subnet", 0), ("port state", 1), ("rp_filter", 0)]
+)
 def test_doctor_finds_a_fault_on_the_way_to_a_container_and_traffic_flows_after_its_remedy(
     site, name, number
 ):
@@ -327,6 +329,7 @@ def test_doctor_finds_a_fault_on_the_way_to_a_container_and_traffic_flows_after_
     assert not findings()
     try:
         site.run(case.script, check=True)
+        wait_for("doctor reports it", 60, findings)
         found = findings()[0]
         assert re.search(case.verdict.format(**site.words), found["detail"])
         assert not site.shell(host.name, found["remedy"]).returncode

@@ -342,6 +342,15 @@ def test_a_deleted_interface_is_back_after_detach_and_attach(site, joined):
     flows(site, f"web {again['ips'][0].partition('/')[0]}")
 
 
+def test_a_virtual_address_is_reached_once_a_container_takes_it(site, new_network, joined):
+    network, trace = new_network("--subnet", "10.79.0.0/24", "--opt", "vip=10.79.0.240"), "caller 10.79.0.240"
+    joined("host1", network, "caller"), joined("host1", network, "holder")
+    failed(site, trace, "caller gets no answer to ARP for 10.79.0.240")
+    site.run("holder: ip address add 10.79.0.240/24 dev eth0", check=True)
+    flows(site, trace)
+    assert site.trace(trace)["ok"]
+
+
 def test_a_container_with_two_networks_is_traced_from_the_one_with_the_default_route(site, joined):
     made = joined("host1", "bridge", "first")
     site.host.json("attach", "blue", "--netns", made.path, "--name", "second")
@@ -468,9 +477,9 @@ def test_a_policy_behind_a_published_port_is_listed(site, joined):
 def test_a_foreign_port_that_takes_an_isolated_containers_frames_is_listed(site):
     foreign = Breakage(
         "host1: ip link add tap9 up master {bridge} type veth peer name tap8\nhost1: ip link set tap8 up\n"
-        "host1: tc qdisc add dev {near_port} clsact\n"
-        "host1: tc filter add dev {near_port} ingress u32 match u32 0 0 action mirred egress redirect dev tap8",
-        "host1: tc qdisc del dev {near_port} clsact\nhost1: ip link del tap9",
+        # The port of an isolated container already has the qdisc clsact.
+        "host1: tc filter add dev {near_port} ingress pref 99 u32 match u32 0 0 action mirred egress redirect dev tap8",
+        "host1: tc filter del dev {near_port} ingress pref 99\nhost1: ip link del tap9",
         "",
     )
     with isolated(site, "near"):

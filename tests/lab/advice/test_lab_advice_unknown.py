@@ -8,6 +8,7 @@ import pytest
 
 from meshctl.lab.host import wait_for
 from meshd.monitor.frames import ETHER_TYPE
+from meshd.plan.barrier import JUDGED_IN
 from tests.lab.advice.breakages import nft
 from tests.lab.advice.site import Site, advised
 from tests.lab.advice.tracecases import NOTICED_S, run
@@ -83,7 +84,9 @@ def test_a_policy_that_is_not_enforced_leads_to_the_host_that_lacks_its_table(si
     try:
         run(site, "host1: meshctl policy isolate blue --select db")
         wait_for("db is isolated", NOTICED_S, lambda: not site.flows("web db"))
-        with taken_over(site, "host2", "bridge meshd_policy"):
+        # Without this mark, the barrier would keep db closed.
+        judged = f"chain c {{ type filter hook forward priority 0; meta mark set {JUDGED_IN}; }};"
+        with taken_over(site, "host2", "bridge meshd_policy", judged):
             found = site.trace("web db")
             assert found["verdict"].startswith("db answers although the policy denies")
             site.look(advised(found, "meshctl doctor --all"), "host1", ".*", "host2 .*kernel +differs")
@@ -155,12 +158,12 @@ def test_a_udp_port_is_traced_to_a_backend_instead_of_its_service(site):
 def test_one_of_two_endpoints_with_one_name_is_traced_by_its_id(site):
     try:
         run(site, "host2: meshctl attach blue --netns {twin_ns} --name db")
-        wait_for("host1 knows both", NOTICED_S, lambda: site.host.meshctl("trace", "web", "db").stderr)
-        found = refusal(site, "trace web db")
+        wait_for("host1 knows both", NOTICED_S, lambda: site.host.meshctl("ping", "db").stderr)
+        found = refusal(site, "trace db web")
         advised(found, "give the id")
         first, second = re.findall(r"(\w+) on blue", found["verdict"])
-        assert site.trace(f"web {first}")["ok"]
-        assert site.trace(f"web {second}")["ok"]
+        assert site.trace(f"{first} web")["ok"]
+        assert site.trace(f"{second} web")["ok"]
     finally:
         run(site, "host2: meshctl detach blue --netns {twin_ns}")
 

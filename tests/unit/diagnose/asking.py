@@ -5,6 +5,9 @@ from contextlib import contextmanager
 
 import trio
 
+from meshd.diagnose import ends as resolving
+from meshd.diagnose import faults, path
+from meshd.diagnose.trace import diagnose
 from meshd.runtime.query import TIMEOUT_S
 from tests.support.world import World
 
@@ -19,6 +22,24 @@ def ranked(here, host, rank):
     here.sees(host, rank)
     here.members[host.me] = here.members.pop(host.me)  # listings must not depend on this order
     here.world.down.add(host.me)
+
+
+async def trace(host, request):
+    return await diagnose(host.features.diagnose.context, request)
+
+
+async def ends(host, source, target):
+    return await resolving.ends(host.features.diagnose.context, source, target)
+
+
+def judge(evidence):
+    """Return the verdict on one path from a container."""
+    found = path.examine(evidence)
+    return faults.verdict([*found, *path.outcome(evidence, found)])
+
+
+def judge_hosts(evidence, *, endpoint):
+    return faults.verdict(path.examine_hosts(evidence, endpoint=endpoint))
 
 
 class Tcp:

@@ -2,15 +2,15 @@
 
 import pytest
 
-from meshd.diagnose import clients
 from meshd.diagnose.evidence import BEGIN, END, EXAMINE
-from meshd.diagnose.facts import Reply, Route, Rule, Seen, Survey, Verdict
-from meshd.diagnose.trace import TraceRequest
-from meshd.errors import Unavailable
+from meshd.diagnose.facts import Reply, Route, Rule, Seen, Survey
+from meshd.diagnose.requests import TraceRequest
+from meshd.errors import NotFound, Unavailable
 from meshd.model import text_ip
 from meshd.networks.networks import create_network
 from meshd.state.networks.request import NetworkRequest
 from tests.support.trace_site import Site
+from tests.unit.diagnose.asking import ends, trace
 
 CLIENT = "203.0.113.9"
 PASSED = Seen(frozenset({"arrives", "routed", "leaves"}))
@@ -31,8 +31,7 @@ async def site(monkeypatch):
 
 async def traced(site, **seen):
     site.answers["host2", END] = seen
-    path = await clients.ends(site.one, CLIENT, site.address)
-    return await clients.diagnose(site.one, TraceRequest(CLIENT, site.address, 8080), path)
+    return await trace(site.one, TraceRequest(CLIENT, site.address, 8080))
 
 
 @pytest.mark.parametrize(
@@ -65,13 +64,15 @@ async def test_a_host_that_did_not_watch_is_not_said_to_have_seen_nothing(site, 
     assert "the cause is unknown: host2 could not be asked" in (await traced(site)).verdict
 
 
-@pytest.mark.parametrize("source", ["10.1.0.2", "web", "2001:db8::9"])
-async def test_an_endpoint_or_another_address_family_is_no_outside_client(site, source):
-    assert await clients.ends(site.one, source, site.address) is None
+async def test_an_endpoint_or_another_address_family_is_no_outside_client(site):
+    for source, waits in ((CLIENT, True), ("10.1.0.2", False), ("web", False)):
+        assert bool((await ends(site.one, source, site.address)).watch_s) == waits
+    with pytest.raises(NotFound):
+        await ends(site.one, "2001:db8::9", site.address)
 
 
 @pytest.mark.parametrize(("port", "limited"), [(8080, True), (22, False)])
 async def test_a_success_from_a_container_says_that_other_clients_were_not_tested(site, port, limited):
     request = TraceRequest("web", site.address, port, Reply("answered"))
-    found = await clients.qualify(site.one, request, Verdict(True, "web reaches it", "", []))
+    found = await trace(site.one, request)
     assert ("other addresses were not tested" in found.verdict) == ("CLIENT_IP" in found.remedy) == limited

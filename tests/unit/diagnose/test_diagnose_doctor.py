@@ -164,7 +164,7 @@ def test_an_alarm_is_listed_under_its_own_check_with_its_whole_remedy():
     here.alarms.report(
         AlarmKind("new", check="a new check", fatal=True)("broken", remedy="stop; rm 'a b'; start")
     )
-    assert [each for each in doctor.watched(here) if each.state != "ok"] == [
+    assert [each for each in doctor.watched(here, here.features.hosts.mtu_watch) if each.state != "ok"] == [
         Finding("a new check", "fail", "broken; run: stop; rm 'a b'; start", "stop; rm 'a b'; start")
     ]
 
@@ -179,7 +179,7 @@ async def test_each_check_has_a_line_and_the_worst_come_first():
         "networks", "bridges", "other firewalls", "other programs", "neighbour tables", "checksums", "settings", "Docker",
         "endpoints", "conntrack",
     )  # fmt: skip
-    assert [(each.state, each.check) for each in await doctor.examine(here)] == [
+    assert [(each.state, each.check) for each in await doctor.examine(here.features.diagnose.examiner)] == [
         ("fail", "state"),
         *(("warn", check) for check in ("operator's key", "health", "names", "health")),
         *(("ok", check) for check in fine),
@@ -193,7 +193,9 @@ async def test_hosts_examine_themselves_and_one_that_is_silent_has_failed():
     two.alarms.report(DISK("full"))
     here.streams.silent = {three.me}
     *lines, last = await doctor.examine_all(here, [two.me, three.me])
-    assert lines == [replace(each, host="host2") for each in await doctor.examine(two)]
+    assert lines == [
+        replace(each, host="host2") for each in await doctor.examine(two.features.diagnose.examiner)
+    ]
     assert replace(last, detail="") == Finding("daemon", "fail", "", "meshctl ping host3", "host3")
     assert last.detail.startswith("host host3 does not answer")
 

@@ -2,10 +2,9 @@
 
 import pytest
 
-from meshd.diagnose import services
 from meshd.diagnose.evidence import BEGIN, EXAMINE, LOOK
 from meshd.diagnose.facts import Device, Facts, Reply, Survey
-from meshd.diagnose.trace import TraceRequest
+from meshd.diagnose.requests import TraceRequest
 from meshd.errors import NotFound, Unavailable
 from meshd.model import Rank, text_ip
 from meshd.networks.networks import create_network
@@ -13,7 +12,7 @@ from meshd.services import manage
 from meshd.services.spec import ServiceRequest
 from meshd.state.networks.request import NetworkRequest
 from tests.support.trace_site import Site
-from tests.unit.diagnose.asking import ranked
+from tests.unit.diagnose.asking import ranked, trace
 
 PROOF = "for a proof, as root on host2: meshctl trace db "
 
@@ -31,7 +30,7 @@ async def site(monkeypatch):
 
 async def traced(site, *arguments, **fields):
     request = TraceRequest("db", *arguments, **fields)
-    return await services.warn_if_remote(site.one, request, await services.diagnose(site.one, request))
+    return await trace(site.one, request)
 
 
 @pytest.mark.parametrize(

@@ -19,7 +19,7 @@ from meshd.hosts import queries
 from meshd.kernel.firewall import packetwatch
 from meshd.model import HOST_NETNS, Kind, text_id, text_ip
 from meshd.networks.networks import create_network
-from meshd.plan.objects import Finding
+from meshd.plan.objects import ClosedChain, Finding
 from meshd.state.networks.request import NetworkRequest
 from tests.support.cluster import BOOT
 from tests.support.traced import WATCH, web_and_db
@@ -230,8 +230,8 @@ async def test_of_what_the_kernel_lacks_only_what_the_path_needs_is_told(autojum
     one, _, asked = await web_and_db()
     (web, db), net = asked.ends, asked.network[:8]
     needed = [
-        ("link", f"dev mo{net}"), ("link", f"dev mv{net}"), ("link", f"dev mh{web.id[:8]}"), ("nft", "tables meshd"),
-        ("nft", "accepts in FORWARD"), ("nft", "peers {192.0.2.2}"), ("addr", f"10.1.0.1/20 dev mo{net}"),
+        ("link", f"dev mo{net}"), ("link", f"dev mv{net}"), ("link", f"dev mh{web.id[:8]}"), ("nft", "tables inet meshd and bridge meshd"),
+        ("nft", "peers {192.0.2.2}"), ("addr", f"10.1.0.1/20 dev mo{net}"),
         ("neigh", f"10.1.0.3 dev mv{net}"), ("fdb", f"{db.mac} dev mv{net}"),
     ]  # fmt: skip
     others = [
@@ -240,7 +240,10 @@ async def test_of_what_the_kernel_lacks_only_what_the_path_needs_is_told(autojum
         ("addr", "10.2.0.1/20 dev mo00000000"),
     ]
     one.reconciler.found["missing"] = [Finding(*each, "gone") for each in others + needed]
-    assert (await evidence.look(one, asked)).rows == tuple(f"{kind} {what}: gone" for kind, what in needed)
+    one.reconciler.found["missing"].append(ClosedChain("nft", "accepts in FORWARD", "gone", family="ip6"))
+    facts, closed = await evidence.look(one, asked), "nft accepts in FORWARD: gone"
+    assert facts.rows == (*(f"{kind} {what}: gone" for kind, what in needed), closed)
+    assert facts.closed_chains == {closed: "ip6"}
 
 
 @pytest.mark.parametrize(

@@ -2,11 +2,11 @@
 
 import pytest
 
-from meshd.diagnose import forwarder
 from meshd.diagnose.facts import Route, Rule, Seen, Survey
-from meshd.diagnose.trace import Lookup, TraceRequest
+from meshd.diagnose.requests import Lookup, TraceRequest
 from tests.support.attaching import ask, made
 from tests.support.world import World, attach
+from tests.unit.diagnose.asking import trace
 
 TO_UPSTREAM = {"sent": ("10.1.0.2", "192.0.2.53", 53)}
 FORWARDED = Seen(frozenset({"sent", "leaves"}), headers=TO_UPSTREAM)
@@ -34,8 +34,13 @@ async def test_the_upstream_is_named_and_dockers_rules_are_not_blamed(
     await made(host, "blue")
     app = await attach(host, ask("blue", 7, name="app"))
     inside = Survey(routes={"out": Route(resolver, "local", "lo")}, seen={"out": TRANSLATED, **seen})
-    request = TraceRequest("app", resolver, inside={app.id.hex(): inside})
-    found = await forwarder.diagnose(host, request, Lookup("web.blue.mesh.internal", answer, direct))
+    request = TraceRequest(
+        "app",
+        resolver,
+        inside={app.id.hex(): inside},
+        lookup=Lookup("web.blue.mesh.internal", answer, direct),
+    )
+    found = await trace(host, request)
     assert found.verdict.startswith("app cannot resolve web.blue.mesh.internal: ")
     assert says in found.verdict
     assert remedy in found.remedy

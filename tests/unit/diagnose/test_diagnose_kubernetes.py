@@ -35,7 +35,7 @@ async def nodes(count=1):
 
 
 def failed(host):
-    return {check.name: check for check in kubernetes.checks(host) if not check.passed}
+    return {check.check: check for check in kubernetes.checks(host) if check.state != "ok"}
 
 
 @pytest.mark.parametrize(

@@ -2,15 +2,17 @@
 
 import pytest
 
-from meshd.diagnose import lookup, trace
-from meshd.diagnose.facts import Device, Route, Step, Survey
-from meshd.diagnose.trace import Lookup, TraceRequest
+from meshd.diagnose.evidence import END
+from meshd.diagnose.facts import Device, Route, Seen, Survey
+from meshd.diagnose.requests import Lookup, TraceRequest
 from meshd.dns import outage, server
 from meshd.endpoints.request import AttachRequest, Netns
+from meshd.hosts import queries
 from meshd.networks.networks import create_network
 from meshd.state.networks.request import NetworkRequest
 from tests.support.cluster import BOOT
 from tests.support.world import World, attach
+from tests.unit.diagnose.asking import trace
 
 
 async def host_with_web(**network):
@@ -22,7 +24,7 @@ async def host_with_web(**network):
 
 
 async def explained(host, name, answer):
-    return await lookup.diagnose(host, TraceRequest("web", "169.254.53.53"), Lookup(name, answer, answer))
+    return await trace(host, TraceRequest("web", "169.254.53.53", lookup=Lookup(name, answer, answer)))
 
 
 @pytest.mark.parametrize(
@@ -34,15 +36,24 @@ async def test_an_internal_network_is_told_from_a_wrong_name(internal, verdict):
     )
 
 
-@pytest.mark.parametrize(("works", "verdict"), [(True, "which answers other queries"), (False, "it is down")])
-async def test_a_resolver_is_blamed_only_if_it_fails_other_queries_too(monkeypatch, works, verdict):
-    async def faults(*_):
-        return [Step("resolver", "wrong", "it is down")]
+def sees(monkeypatch, **seen):
+    """Make the host's packet trace return ``seen``."""
 
+    async def ask(_cluster, _host, query, _question):
+        return seen if query is END else query.answer()
+
+    monkeypatch.setattr(queries, "ask", ask)
+
+
+@pytest.mark.parametrize(
+    ("works", "verdict"), [(True, "which answers other queries"), (False, "resolver is down")]
+)
+async def test_a_resolver_is_blamed_only_if_it_fails_other_queries_too(monkeypatch, works, verdict):
     async def any_answers(_):
         return works
 
-    monkeypatch.setattr(trace, "translated_faults", faults)
+    relayed = Seen(frozenset({"sent", "leaves"}), headers={"leaves": ("192.0.2.1", "192.0.2.53", 53)})
+    sees(monkeypatch, out_bare=Seen(frozenset({"arrives", "taken"})), relay_out=relayed)
     monkeypatch.setattr(outage, "any_answers", any_answers)
     monkeypatch.setattr(server.Resolver, "upstream_for", lambda *_: ["192.0.2.53"])
     assert verdict in (await explained(await host_with_web(), "a.example", "silent")).verdict
@@ -52,7 +63,7 @@ async def test_the_name_servers_alarm_explains_a_cluster_name():
     host = await host_with_web()
     host.alarms.report(server.ALARM("a firewall drops the queries", remedy="open it"))
     found = await explained(host, "db.blue.mesh.internal", "silent")
-    assert found.verdict.endswith("as a firewall drops the queries")
+    assert found.verdict.endswith(": a firewall drops the queries")
     assert found.remedy == "on host1, run: open it"
 
 
@@ -63,13 +74,15 @@ async def test_the_name_servers_alarm_explains_a_cluster_name():
 async def test_a_routing_rule_is_blamed_if_it_diverts_queries_from_meshd(
     monkeypatch, resolver, device, blamed
 ):
-    async def no_faults(*_):
-        return []
-
-    monkeypatch.setattr(trace, "translated_faults", no_faults)
+    sees(monkeypatch)
     host = await host_with_web()
     route = Route(resolver, "unicast", device, prefix="0.0.0.0/0", table=51820, rule=100)
     survey = Survey(devices={"interface": Device("eth0")}, routes={"out": route})
-    request = TraceRequest("web", resolver, inside={id_.hex(): survey for id_ in host.endpoints})
-    found = await lookup.diagnose(host, request, Lookup("db.blue.mesh.internal"))
+    request = TraceRequest(
+        "web",
+        resolver,
+        inside={id_.hex(): survey for id_ in host.endpoints},
+        lookup=Lookup("db.blue.mesh.internal"),
+    )
+    found = await trace(host, request)
     assert found.remedy.endswith(f"ip rule add pref 99 to {resolver} lookup main") == blamed

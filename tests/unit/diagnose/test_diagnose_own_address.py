@@ -3,9 +3,9 @@
 import pytest
 
 from meshd.diagnose import causes
-from meshd.diagnose.causes import Place
 from meshd.diagnose.facts import Device, End, Path, Qdisc, Reply, Route, Survey
-from meshd.diagnose.path import judge
+from meshd.diagnose.faults import Place
+from tests.unit.diagnose.asking import judge
 
 WEB = End("web", "10.1.0.2", "aa", "02:01", "h1", "host1")
 HOST, CONTAINER = Place("host1"), Place.of(WEB)

@@ -19,7 +19,7 @@ from meshd.diagnose.facts import (
     Survey,
     Underlay,
 )
-from meshd.diagnose.path import judge, judge_hosts
+from tests.unit.diagnose.asking import judge, judge_hosts
 
 WEB = End("web", "10.1.0.2", "aa", "02:01", "h1", "host1")
 DB = End("db", "10.1.0.3", "bb", "02:02", "h2", "host2")
@@ -96,7 +96,6 @@ BROKEN = {
     "db does not answer its own host": broken(there={"answer": "unreachable"}, reply=None),
     "host2 is off": broken(facts={"h1": HERE, "h2": Silence("host2 is off")}),
     "host2 is no member of the cluster any more: it was forgotten or expelled": broken(target=replace(DB, host_state="forgotten")),
-    "network blue is internal": broken(barred=("network blue is internal", "attach web to another network too")),
     "host2 is no member of the cluster any more: it left": broken(target=replace(DB, host_state="left")),
     "host2's kernel is not as it should be: fdb": broken(there={"rows": ("fdb",)}),
     "host2's card computes wrong checksums": broken(there={"checksums": "host2's card computes wrong checksums"}),
@@ -220,9 +219,11 @@ def test_drops_in_a_busy_uplinks_queue_are_not_blamed_for_a_closed_port():
 
 @pytest.mark.parametrize(("chain", "blamed"), [("ip filter", True), ("ip6 filter", False)])
 def test_missing_accept_rules_are_blamed_only_in_the_paths_address_family(chain, blamed):
-    row = f"nft accept rules for meshd's bridges in chain {chain} FORWARD: missing"
+    row = f"nft accepts for our bridges in chain {chain} FORWARD: missing"
     here = {"rows": (row,), **seen(HERE, out_bare=Seen(frozenset({"arrives", "routed"})))}
-    assert judge(broken(here)).verdict.endswith(row) == blamed
+    assert judge(broken(here)).verdict.endswith(row) == blamed, "an earlier version sends only the text"
+    here |= {"rows": ("closed",), "closed_chains": {"closed": chain.split()[0]}}
+    assert judge(broken(here)).verdict.endswith("closed") == blamed
 
 
 def test_loss_is_not_blamed_on_the_mtu():
@@ -292,13 +293,13 @@ def test_a_path_that_answers_is_fine_whatever_a_daemon_says():
     silent = {"h1": replace(HERE, rows=("fdb",)), "h2": Silence("no daemon runs on host2", "start it")}
     found = judge(replace(PATH, facts=silent, reply=Reply("answered", full=True)))
     assert (found.ok, found.verdict, found.remedy) == (True, "web reaches db", "start it")
-    assert [step.state for step in found.steps] == ["ok", "ok", "unknown", "ok"]
+    assert [step.state for step in found.steps] == ["unknown", "ok"]
 
 
 def test_a_silent_port_beside_a_working_path_may_be_a_firewall_or_a_frozen_daemon():
     silent = {"h1": HERE, "h2": Silence("host2 is off or cut off", "see that host2 runs", timed_out=True)}
     found = judge(replace(PATH, facts=silent, reply=Reply("answered", full=True)))
-    assert "blocked between host1 and host2, or meshd there is frozen" in found.steps[2].detail
+    assert "blocked between host1 and host2, or meshd there is frozen" in found.steps[0].detail
     assert found.remedy.startswith("open UDP and TCP port")
     assert found.remedy.endswith("if that hangs, systemctl restart meshd")
 
@@ -338,24 +339,20 @@ def test_two_endpoints_of_one_host_need_no_tunnel():
 
 
 def test_a_ping_tells_which_port_is_closed_in_which_direction():
-    found = judge_hosts(PATH, 0.5, endpoint=False)
-    assert (found.ok, found.verdict, found.rtt_ms, found.path_mtu) == (
-        True, "host1 and host2 reach each other", 0.5, 1500,
-    )  # fmt: skip
+    found = judge_hosts(PATH, endpoint=False)
+    assert (found.ok, found.verdict) == (True, "host1 and host2 reach each other")
     assert [step.step for step in found.steps] == ["UDP 7947"] * 2 + ["UDP 4789"] * 2 + ["mtu"] * 2
-    closed = judge_hosts(broken(seen(HERE, gossip_back=Seen())), 0.5, endpoint=False)
+    closed = judge_hosts(broken(seen(HERE, gossip_back=Seen())), endpoint=False)
     assert closed.verdict == "UDP 7947 from host2 to host1 is lost on the way"
-    dropped = judge_hosts(
-        broken(there=seen(THERE, out=Seen(frozenset({"arrives"}), RULE))), 0.5, endpoint=False
-    )
+    dropped = judge_hosts(broken(there=seen(THERE, out=Seen(frozenset({"arrives"}), RULE))), endpoint=False)
     assert dropped.verdict == f"host2 drops packets from host1 to host2: {RULE}"
-    down = judge_hosts(broken(there=with_end(DB, up=False)), 0.5, endpoint=True)
+    down = judge_hosts(broken(there=with_end(DB, up=False)), endpoint=True)
     assert down.verdict == "db's interface eth0 is down"
-    answers = judge_hosts(PATH, 0.5, endpoint=True)
+    answers = judge_hosts(PATH, endpoint=True)
     assert answers.verdict == "db answers host2"
-    unsure = judge_hosts(broken(there={"answer": ""}), 0.5, endpoint=True)
+    unsure = judge_hosts(broken(there={"answer": ""}), endpoint=True)
     assert (unsure.ok, unsure.verdict) == (True, "nothing wrong was found up to db")
-    apart = judge_hosts(replace(PATH, overhead=0), 0.5, endpoint=False)
+    apart = judge_hosts(replace(PATH, overhead=0), endpoint=False)
     assert apart.steps[-1].detail == "not tried: no overlay has endpoints on both hosts"
 
 
@@ -364,7 +361,7 @@ def lines(verdict):
 
 
 ALL_STEPS = [
-    "from: ok host1", "to: ok host2", "interface: ok host1", "interface: ok host2", "record: ok", "kernel: ok host1",
+    "interface: ok host1", "interface: ok host2", "record: ok", "kernel: ok host1",
     "kernel: ok host2", "UDP 4789: ok host2", "UDP 4789: ok host1", "answer: ok host2", "mtu: ok host1", "mtu: ok host2",
     "reply: unknown host1",
 ]  # fmt: skip
@@ -375,7 +372,6 @@ NOT_SENT, NOT_TAKEN = Seen(frozenset({"sent"}), RULE), Seen(frozenset({"arrives"
 def test_steps_are_in_the_order_of_a_packets_way():
     found = judge(replace(PATH, port=80))
     assert lines(found) == ALL_STEPS
-    assert [step.detail for step in found.steps[:2]] == ["web (10.1.0.2) on blue", "db (10.1.0.3)"]
     assert found.verdict == "nothing wrong was found up to db port 80"
     assert found.remedy == "for a proof, as root on host1: meshctl trace web db --port 80"
     assert judge(PATH).remedy == "for a proof, as root on host1: meshctl trace web db"
@@ -397,7 +393,7 @@ def test_steps_are_in_the_order_of_a_packets_way():
     ids=["to silent", "from silent", "one silent host", "one host", "nothing seen", "leaves", "dropped", "just detached"],
 )  # fmt: skip
 def test_there_is_no_step_for_what_is_not_known_or_not_on_the_way(path, steps):
-    assert lines(judge(path))[2:-1] == steps
+    assert lines(judge(path))[:-1] == steps
 
 
 @pytest.mark.parametrize(
@@ -450,15 +446,7 @@ def test_an_answer_that_says_nothing_of_large_packets_is_a_proof():
     ],
 )
 def test_a_ping_names_the_one_fault_that_it_knows(path, endpoint, steps):
-    assert lines(judge_hosts(path, None, endpoint=endpoint)) == steps
-
-
-def test_a_ping_has_no_mtu_where_this_host_measured_none():
-    assert judge_hosts(broken({"carried": 0}), None, endpoint=False).path_mtu is None
-
-
-def test_a_path_that_the_rules_bar_shows_its_ends_and_no_more():
-    assert lines(judge(broken(barred=("internal", "attach it")))) == [*ALL_STEPS[:2], "rules: wrong"]
+    assert lines(judge_hosts(path, endpoint=endpoint)) == steps
 
 
 def test_of_many_faults_each_has_its_step_and_the_first_is_the_verdict():
@@ -475,7 +463,7 @@ def test_of_many_faults_each_has_its_step_and_the_first_is_the_verdict():
 def test_of_two_silent_daemons_on_a_path_that_answers_the_far_one_has_the_remedy():
     facts = {"h1": Silence("off", "start here"), "h2": Silence("off", "start there")}
     found = judge(broken(facts=facts, reply=Reply("answered")))
-    assert (lines(found)[2:-1], found.remedy) == (
+    assert (lines(found)[:-1], found.remedy) == (
         ["daemon: unknown host1", "daemon: unknown host2"],
         "start there",
     )
@@ -491,7 +479,7 @@ def test_an_encrypted_tunnel_and_what_is_inside_are_followed_both_ways():
 
 
 def test_a_missing_packet_trace_is_no_evidence_of_a_closed_port():
-    narrow = judge_hosts(broken({"carried": 1400}, {"seen": {}}, reply=None), None, endpoint=False)
+    narrow = judge_hosts(broken({"carried": 1400}, {"seen": {}}, reply=None), endpoint=False)
     assert narrow.verdict == "the path from host1 to host2 carries 1400 bytes, and blue needs 1500"
     assert (
         "the cause is unknown: host2 delivered no packet trace" in judge(broken(there={"seen": {}})).verdict
@@ -501,13 +489,13 @@ def test_a_missing_packet_trace_is_no_evidence_of_a_closed_port():
 def test_measured_loss_is_not_blamed_on_a_closed_port():
     here = seen(HERE, out=replace(LEFT, counts={"leaves": 32}))
     there = seen(THERE, out=replace(CAME, counts={"arrives": 20}), gossip_out=Seen())
-    found = judge_hosts(broken(here, there, reply=None), None, endpoint=False)
+    found = judge_hosts(broken(here, there, reply=None), endpoint=False)
     assert found.verdict == "the network from host1 to host2 loses 12 of 32 tunnel packets"
 
 
 def test_a_few_lost_datagrams_do_not_prove_that_a_port_is_closed():
     here, there = seen(HERE, gossip_out=replace(LEFT, counts={"leaves": 1})), seen(THERE, gossip_out=Seen())
-    found = judge_hosts(broken(here, there, reply=None), None, endpoint=False)
+    found = judge_hosts(broken(here, there, reply=None), endpoint=False)
     assert "either the port is closed or the network loses packets" in found.verdict
 
 

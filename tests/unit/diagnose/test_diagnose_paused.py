@@ -2,23 +2,44 @@
 
 import pytest
 
-from meshd.diagnose import paused, services
-from meshd.diagnose.facts import Reply, Step, Survey, Verdict
-from meshd.diagnose.trace import TraceRequest
+from meshd.diagnose import paused
+from meshd.diagnose.evidence import BEGIN, END, EXAMINE, LOOK
+from meshd.diagnose.facts import Device, Reply, Seen, Survey
+from meshd.diagnose.requests import TraceRequest
 from meshd.docker.engine import ContainerFacts
+from meshd.hosts import queries
 from meshd.model import UNKNOWN_NETNS
 from meshd.services import manage
 from meshd.services.spec import ServiceRequest
 from meshd.state import readiness
 from tests.support.attaching import ask, made
 from tests.support.world import World, attach
+from tests.unit.diagnose.asking import trace
 
-FINE = Verdict(True, "fine", "", [])
 ID = "0123456789ab" + "f" * 52
 
 
-def failing(step):
-    return Verdict(False, "other", "", [Step(step, "wrong", "other")])
+FINE = {}
+SILENT_CONTAINER = {
+    END: {"out_bare": Seen(frozenset({"port_in", "port_out"}))},
+    EXAMINE: lambda asked: Survey({f"port {asked.ends[1].id}": Device("mh1")}),
+}
+FIREWALL = {END: {"out_bare": Seen(dropped="'drop' in chain c of table ip site")}}
+
+
+@pytest.fixture(autouse=True)
+def evidence(monkeypatch):
+    """The answers of the hosts to the queries about a path, by query."""
+    answers, real = {}, queries.ask
+
+    async def answer(cluster, host, query, asked):
+        if query not in (BEGIN, LOOK, END, EXAMINE):
+            return await real(cluster, host, query, asked)
+        found = answers.get(query, query.answer())
+        return found(asked) if callable(found) else found
+
+    monkeypatch.setattr(queries, "ask", answer)
+    return answers
 
 
 @pytest.fixture
@@ -42,27 +63,31 @@ def web(host):
 
 
 @pytest.mark.parametrize(
-    ("ends", "reply", "before", "state"),
+    ("ends", "reply", "answers", "state"),
     [
         (("app", "web"), None, FINE, "wrong"),
-        (("app", "web"), Reply("silent"), failing("container"), "wrong"),
-        (("app", "web"), Reply("silent"), failing("firewall"), "warn"),
+        (("app", "web"), Reply("silent"), SILENT_CONTAINER, "wrong"),
+        (("app", "web"), Reply("silent"), FIREWALL, "warn"),
         (("app", "web"), Reply("answered", ignored=True), FINE, "wrong"),
         (("app", "web"), Reply("answered"), FINE, "warn"),
         (("web", "app"), None, FINE, "warn"),
     ],
     ids=["no probes", "full backlog", "second fault", "handshake only", "sidecar answers", "paused source"],
 )
-async def test_a_pause_is_the_verdict_unless_the_evidence_points_elsewhere(hosts, ends, reply, before, state):
+async def test_a_pause_is_the_verdict_unless_the_evidence_points_elsewhere(
+    hosts, evidence, ends, reply, answers, state
+):
     one, two = hosts
     request = TraceRequest(*ends, 80, reply)
+    evidence.update(answers)
+    before = await trace(one, request)
     await pause(two)
-    found = await paused.review(one, request, before)
+    found = await trace(one, request)
     step = found.steps[-1]
     assert (step.state, step.host, step.command) == (state, "host2", "docker unpause shop-1")
     assert found.verdict == (step.detail if state == "wrong" else before.verdict)
     await pause(two, undo=True)
-    assert await paused.review(one, request, before) == before
+    assert await trace(one, request) == before
 
 
 async def test_a_paused_container_takes_no_new_connections(hosts):
@@ -84,7 +109,7 @@ async def test_a_paused_container_takes_no_new_connections(hosts):
 async def test_a_frozen_cgroup_names_the_runtime(hosts, cgroup, remedy):
     two = hosts[1]
     request = TraceRequest("app", "web", 80, inside={web(two)[0].hex(): Survey(frozen=cgroup)})
-    found = await paused.review(two, request, FINE)
+    found = await trace(two, request)
     assert not found.ok
     assert found.remedy.endswith(remedy)
 
@@ -110,6 +135,6 @@ async def test_an_unhealthy_backend_leads_to_dockers_health_log(hosts, container
     facts = ContainerFacts("e1", health="unhealthy", unhealthy=container)
     await two.features.docker.container_names.describer.apply([facts])
     request = TraceRequest("app", "web")
-    found = await paused.review(one, request, await services.diagnose(one, request))
+    found = await trace(one, request)
     assert found.remedy.startswith("on host2, repair web")
     assert found.remedy.endswith(ending)

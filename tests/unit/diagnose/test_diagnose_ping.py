@@ -3,14 +3,13 @@
 import itertools
 
 import pytest
-import trio
 from msgspec.structs import replace
 
 from meshd.diagnose import relay
 from meshd.diagnose.evidence import LOOK
 from meshd.diagnose.facts import End, Facts, Path, Seen
-from meshd.diagnose.path import judge_hosts
 from tests.support.world import World
+from tests.unit.diagnose.asking import judge_hosts
 
 WEB = End("web", "10.1.0.2", "aa", "02:01", "h1", "host1")
 DB = End("db", "10.1.0.3", "bb", "02:02", "h2", "host2")
@@ -19,7 +18,7 @@ BANNED = Seen(frozenset({"arrives"}), "'tcp dport 7947 drop' in chain input of t
 
 def ping(here, there, **more):
     path = Path(WEB, DB, "blue", 1450, 50, facts={"h1": here, "h2": there})
-    return judge_hosts(replace(path, **more), None, endpoint=False)
+    return judge_hosts(replace(path, **more), endpoint=False)
 
 
 @pytest.mark.parametrize(
@@ -43,16 +42,15 @@ def test_a_ping_that_needed_a_third_host_reports_that_tcp_is_blocked(seen, verdi
     assert found.verdict.startswith(verdict)
 
 
-@pytest.mark.parametrize(("answer", "lossy"), [(None, True), (ConnectionRefusedError, False)])
+@pytest.mark.parametrize(("answer", "lossy"), [("answered", True), ("refused", False)])
 async def test_rate_limited_rejections_are_not_taken_for_packet_loss(
     monkeypatch, autojump_clock, answer, lossy
 ):
     here, there = World(2).hosts
-    here.streams.silent, turns = {there.me}, itertools.cycle((answer, trio.TooSlowError))
+    here.streams.silent, turns = {there.me}, itertools.cycle((answer, "silent"))
 
-    async def connect(ip, port):
-        if error := next(turns):
-            raise error
+    async def connect(*_):
+        return next(turns)
 
     monkeypatch.setattr(relay, "connect", connect)
     hosts = relay.Hosts(here, [there.me.hex()])

@@ -2,12 +2,11 @@
 
 import pytest
 
-from meshd.diagnose import clients, services
 from meshd.diagnose.evidence import END, LOOK
 from meshd.diagnose.facts import Facts, Reply, Rule, Seen, Survey
-from meshd.diagnose.trace import TraceRequest
+from meshd.diagnose.requests import TraceRequest
 from meshd.endpoints.request import AttachRequest, Netns
-from meshd.errors import Unavailable
+from meshd.errors import NotFound, Unavailable
 from meshd.hosts import queries
 from meshd.model import text_ip
 from meshd.networks.networks import create_network
@@ -17,6 +16,7 @@ from meshd.state.networks.request import NetworkRequest
 from tests.support.cluster import BOOT
 from tests.support.trace_site import Site
 from tests.support.world import attach
+from tests.unit.diagnose.asking import ends, trace
 
 REAL_ASK = queries.ask
 REFUSED, SILENT = Reply("refused"), Reply("silent")
@@ -40,7 +40,7 @@ async def traced(site, port, reply, seen=None, answer="answered"):
     site.answers.setdefault(("host2", LOOK), Facts(answer=answer))
     site.answers["host2", END] = {"out_bare": seen} if seen else {}
     address = text_ip(site.one.hosts[site.two.me].vtep)
-    return await services.diagnose(site.one, TraceRequest("web", address, port, reply))
+    return await trace(site.one, TraceRequest("web", address, port, reply))
 
 
 @pytest.mark.parametrize(
@@ -141,10 +141,11 @@ async def test_a_range_on_a_hosts_further_address_is_traced_from_containers_and_
         ServiceRequest("blue", "db", ("80-89:8000-8009",), published=published),
     )
     site.answers["host2", LOOK] = Facts(answer="refused")
-    found = await services.diagnose(site.one, TraceRequest("web", "198.51.100.7", 7003, REFUSED))
+    found = await trace(site.one, TraceRequest("web", "198.51.100.7", 7003, REFUSED))
     assert found.verdict.startswith("host2 forwards port 7003 to port 8003 of service db, but")
-    assert (await clients.ends(site.one, "203.0.113.9", "198.51.100.7")).target.host_name == "host2"
-    assert await clients.ends(site.one, "203.0.113.9", "198.51.100.8") is None
+    assert (await ends(site.one, "203.0.113.9", "198.51.100.7")).target.host_name == "host2"
+    with pytest.raises(NotFound):
+        await ends(site.one, "203.0.113.9", "198.51.100.8")
     assert "no endpoint or service publishes TCP port 7003" in (await traced(site, 7003, REFUSED)).verdict
 
 
@@ -163,7 +164,7 @@ async def test_probes_through_dockers_bridge_are_followed_by_their_address_there
     sent = Seen(frozenset({"sent", "leaves"}), headers={"sent": ("172.17.0.2", address, 8080)})
     site.answers["host1", END] = {"out_bare": DROPPED}
     request = TraceRequest("web", address, 8080, SILENT, {"aa" * 16: Survey(seen={"out": sent})})
-    found = await services.diagnose(site.one, request)
+    found = await trace(site.one, request)
     assert found.verdict.startswith("host1 drops")
     assert site.question.ends[0].ip == "172.17.0.2"
     assert "saddr { 172.17.0.2," in found.remedy

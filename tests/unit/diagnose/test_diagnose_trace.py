@@ -7,8 +7,8 @@ import trio
 from msgspec.structs import replace
 
 from meshd.diagnose.evidence import BEGIN, END, EXAMINE, LOOK
-from meshd.diagnose.facts import End, Facts, Reply, Seen
-from meshd.diagnose.trace import Ends, TraceRequest, ends, trace
+from meshd.diagnose.facts import Device, End, Facts, Reply, Seen, Survey
+from meshd.diagnose.requests import Ends, TraceRequest
 from meshd.endpoints.detach import detach_all
 from meshd.endpoints.request import AttachRequest, Netns
 from meshd.errors import BadRequest, Conflict, NotFound, Unavailable
@@ -18,10 +18,11 @@ from meshd.monitor.prober import Outage, Prober
 from meshd.networks.networks import create_network
 from meshd.plan import names
 from meshd.state.networks.request import NetworkRequest
+from meshd.state.rulings import Ruling
 from tests.support.cluster import BOOT
 from tests.support.trace_site import Site
 from tests.support.world import World, attach
-from tests.unit.diagnose.asking import ranked
+from tests.unit.diagnose.asking import ends, ranked, trace
 
 ONLY_TCP = {"control_in": Seen(frozenset({"arrives", "taken"}))}  # a packet trace that saw no probe
 NO_TUNNEL = "reach each other on the gossip port; no tunnel was tested"
@@ -79,6 +80,11 @@ async def test_what_networks_forbid_is_said_without_asking_any_host(source, targ
     found = await trace(await cluster(), TraceRequest(source, target))
     assert (found.ok, found.verdict) == (False, verdict)
     assert found.remedy
+    assert [(step.step, step.state) for step in found.steps] == [
+        ("from", "ok"),
+        ("to", "ok"),
+        ("rules", "wrong"),
+    ]
 
 
 @pytest.fixture
@@ -278,6 +284,33 @@ async def test_a_ping_tries_an_overlay_that_both_hosts_are_on(site, driver, to, 
     assert len(site.asked) == len({*site.asked})
 
 
+async def test_a_ping_has_no_mtu_where_this_host_measured_none(site):
+    assert (await site.ping("host2")).path_mtu is None
+
+
+async def test_a_virtual_address_is_traced_although_no_endpoint_has_it(site):
+    site.change(options={"vip": "10.1.0.240"})
+    found = await site.trace("10.1.0.240", 80, Reply("answered"))
+    assert (found.ok, found.verdict) == (True, "web reaches 10.1.0.240 port 80")
+    assert [step.detail for step in found.steps[:2]] == ["web (10.1.0.2) on blue", "10.1.0.240"]
+    site.answers["host1", EXAMINE] = Survey({"port " + "aa" * 16: Device("mhaa")})
+    site.answers["host1", END] = {"out_arp": Seen(unresolved=("10.1.0.240",))}
+    assert (
+        "web gets no answer to ARP for 10.1.0.240"
+        in (await site.trace("10.1.0.240", 80, Reply("silent"))).verdict
+    )
+
+
+async def test_any_features_policy_can_be_the_cause(site):
+    async def judge(flow):
+        return Ruling(flow.port != 80, f"{flow.source.name} to {flow.target.name}", "allow it")
+
+    site.one.features.diagnose.context.judges.append(judge)
+    found = await site.trace("db", 80)
+    assert (found.verdict, found.remedy, site.asked) == ("the policy denies web to db", "allow it", [])
+    assert (await site.trace("db", 81)).ok
+
+
 async def test_a_ping_tells_round_trip_width_and_the_other_hosts_port(site):
     member = site.one.members[site.two.me]
     member.rtt_s, member.facts = 0.001_234_4, replace(member.facts, port=7002)
@@ -314,7 +347,7 @@ async def test_an_endpoint_that_goes_during_a_long_search_is_not_found(site, mon
             site.one.endpoints.pop(bytes([byte]) * 16)
 
     with monkeypatch.context() as patch:
-        patch.setattr("meshd.diagnose.trace.LOOKED_AT_ONCE", 2)
+        patch.setattr("meshd.diagnose.targets.SEARCHED_AT_ONCE", 2)
         patch.setattr(trio.lowlevel, "checkpoint", others_have_a_turn)
         with pytest.raises(NotFound):
             await command(site, "db")
@@ -363,7 +396,7 @@ async def test_a_failed_query_on_a_lossy_path_is_reported_as_loss(site, autojump
 
 async def test_a_ping_tests_both_transports_and_starts_with_the_broken_one(site, monkeypatch):
     secret = await create_network(site.one, NetworkRequest("secret"))
-    monkeypatch.setattr("meshd.diagnose.trace.is_encrypted", lambda network: network.name == "secret")
+    monkeypatch.setattr("meshd.diagnose.ping.is_encrypted", lambda network: network.name == "secret")
     site.put("here", 1, site.one, network=secret.id)
     site.put("there", 2, site.two, network=secret.id)
     await site.ping("host2")

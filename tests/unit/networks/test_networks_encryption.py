@@ -79,7 +79,11 @@ def test_status_and_doctor_name_each_missing_barrier_and_warn_when_both_are_lost
     one, _ = pair
 
     def checks():
-        return [(each.state, each.remedy) for each in doctor.watched(one) if "barrier" in each.detail]
+        return [
+            (each.state, each.remedy)
+            for each in doctor.watched(one, one.features.hosts.mtu_watch)
+            if "barrier" in each.detail
+        ]
 
     one.reconciler.refused = {SetFirewall("rules"): KernelError("nft refused")}
     assert texts_of(encryption.health(one)) == checks() == [], "no encrypted network is on this host"

@@ -7,9 +7,9 @@ import pytest
 import trio
 from msgspec.structs import replace
 
-from meshd.diagnose import services as traced
-from meshd.diagnose.facts import Reply, Step, Verdict
-from meshd.diagnose.trace import TraceRequest
+from meshd.diagnose import collect
+from meshd.diagnose.facts import Facts, Reply, Silence
+from meshd.diagnose.requests import TraceRequest
 from meshd.dns import message
 from meshd.dns.zone import Client, Zone
 from meshd.endpoints import amend
@@ -24,6 +24,7 @@ from meshd.state.names import Names
 from meshd.state.readiness import Reach
 from tests.support.attaching import ask, made
 from tests.support.world import World, attach
+from tests.unit.diagnose.asking import ends, trace
 
 
 class Site:
@@ -289,20 +290,28 @@ async def test_dns_gives_the_services_address_and_on_request_its_backends(autoju
         assert b"\3web\4blue" in zone.answer(ip_address(address).reverse_pointer, message.PTR, client).data
 
 
-async def test_trace_shows_the_port_mapping_if_a_backend_refuses(autojump_clock, monkeypatch):
-    async def refused(cluster, request, *_):
-        step = Step("port", "wrong", f"nothing listens on port {request.port}", "host1", "start it")
-        return Verdict(False, step.detail, step.remedy, [step])
+def hosts_answer(monkeypatch, facts):
+    """Make the hosts of a traced path report ``facts``. With None, their daemons do not answer."""
 
-    monkeypatch.setattr(traced.trace, "trace", refused)
+    async def with_evidence(_cluster, path, _network):
+        found = facts or Silence("no daemon runs", "start it")
+        return replace(path, facts={end.host: found for end in (path.source, path.target)})
+
+    monkeypatch.setattr(collect, "with_evidence", with_evidence)
+
+
+async def test_trace_shows_the_port_mapping_if_a_backend_refuses(autojump_clock, monkeypatch):
+    hosts_answer(monkeypatch, Facts(answer="refused"))
     async with running(monkeypatch) as site:
         await attach(site.one, ask(cookie=8, name="client"))
         await manage.update(
             site.one.features.services.ctx, "web", ServiceUpdate(ports=("80:8000", "80:53/udp"))
         )
-        found = await traced.diagnose(site.one, TraceRequest("client", "web", reply=Reply("refused")))
-        assert found.verdict == "service web forwards port 80 to port 8000, but nothing listens on port 8000"
-        assert "update blue/web --port 80:PORT/tcp --port 80:53/udp; otherwise start it" in found.remedy
+        found = await trace(site.one, TraceRequest("client", "web", reply=Reply("refused")))
+        assert found.verdict.startswith(
+            "service web forwards port 80 to port 8000, but connections to port 8000"
+        )
+        assert "update blue/web --port 80:PORT/tcp --port 80:53/udp; otherwise look inside" in found.remedy
 
 
 async def test_trace_names_the_target_port_if_all_backends_refuse_it(autojump_clock, monkeypatch):
@@ -311,7 +320,7 @@ async def test_trace_names_the_target_port_if_all_backends_refuse_it(autojump_cl
         site.fails(site.web1)
         site.fails(site.web2)
         await trio.sleep(3)
-        found = await traced.diagnose(site.one, TraceRequest("client", "web"))
+        found = await trace(site.one, TraceRequest("client", "web"))
         assert found.verdict.startswith("service web forwards port 80 to port 8000, but the health check's")
         assert "meshctl service update blue/web --port 80:PORT/tcp" in found.remedy
 
@@ -321,14 +330,12 @@ async def test_trace_lists_the_backends_and_why_each_is_out(autojump_clock, monk
         await attach(site.one, ask(cookie=8, name="client"))
         site.fails(site.web2)
         await trio.sleep(3)
-        assert (await traced.ends(site.one, "client", "web")).port == 80
-        found = await traced.diagnose(site.one, TraceRequest("client", "web", reply=Reply("answered")))
+        assert (await ends(site.one, "client", "web")).port == 80
+        found = await trace(site.one, TraceRequest("client", "web", reply=Reply("answered")))
         out, used = (step for step in found.steps if step.step == "backend")
         assert (found.ok, out.state, out.host, used.state) == (True, "out", "host2", "ok")
         assert out.detail.endswith("fails the service's health check (port 8000: connection refused)")
-        assert (
-            "no TCP port 81" in (await traced.diagnose(site.one, TraceRequest("client", "web", 81))).verdict
-        )
+        assert "no TCP port 81" in (await trace(site.one, TraceRequest("client", "web", 81))).verdict
         await drain.set_draining(
             site.one,
             site.one.features.endpoints.propagation,
@@ -336,32 +343,24 @@ async def test_trace_lists_the_backends_and_why_each_is_out(autojump_clock, monk
             site.web1.id,
             draining=True,
         )
-        found = await traced.diagnose(site.one, TraceRequest("client", "blue/web"))
+        found = await trace(site.one, TraceRequest("client", "blue/web"))
         assert (found.ok, found.verdict.partition(":")[0]) == (False, "no backend of service web is ready")
         await manage.update(site.one.features.services.ctx, "web", ServiceUpdate(selector=("app=wbe",)))
-        found = await traced.diagnose(site.one, TraceRequest("client", "web"))
+        found = await trace(site.one, TraceRequest("client", "web"))
         assert "no endpoint on blue has the labels app=wbe, but web" in found.verdict
         assert "mistyped: meshctl service update blue/web --select app=web;" in found.remedy
 
 
 async def test_trace_does_not_blame_a_backends_stopped_daemon(autojump_clock, monkeypatch):
-    async def stopped(cluster, request, *_):
-        step = Step("daemon", "wrong", "no daemon runs", "host2", "start it")
-        return Verdict(False, step.detail, step.remedy, [step])
-
-    monkeypatch.setattr(traced.trace, "trace", stopped)
+    hosts_answer(monkeypatch, None)
     async with running(monkeypatch) as site:
         await attach(site.one, ask(cookie=8, name="client"))
-        found = await traced.diagnose(site.one, TraceRequest("client", "web", reply=Reply("silent")))
+        found = await trace(site.one, TraceRequest("client", "web", reply=Reply("silent")))
         assert found.verdict.startswith("service web port 80 does not answer client; the cause is unknown")
 
 
 async def test_trace_checks_only_the_port_of_a_backend_that_is_also_the_client(autojump_clock, monkeypatch):
-    async def own(*_):
-        steps = [Step("port", "wrong", "nothing listens")]
-        return Verdict(False, "nothing listens", "", steps)
-
-    monkeypatch.setattr(traced.trace, "from_own_host", own)
+    hosts_answer(monkeypatch, Facts(answer="refused"))
     async with running(monkeypatch) as site:
         await drain.set_draining(
             site.two,
@@ -370,8 +369,8 @@ async def test_trace_checks_only_the_port_of_a_backend_that_is_also_the_client(a
             site.web2.id,
             draining=True,
         )
-        found = await traced.diagnose(site.one, TraceRequest("web1", "web", reply=Reply("refused")))
-        assert found.verdict.endswith("to port 8000, but nothing listens")
+        found = await trace(site.one, TraceRequest("web1", "web", reply=Reply("refused")))
+        assert "to port 8000, but connections to port 8000 of web1 are refused" in found.verdict
 
 
 async def test_trace_quotes_a_failed_check_that_a_connection_would_not_show(autojump_clock, monkeypatch):
@@ -380,5 +379,5 @@ async def test_trace_quotes_a_failed_check_that_a_connection_would_not_show(auto
         for backend in (site.web1, site.web2):
             site.fails(backend, "GET /ready returns status 404")
         await trio.sleep(3)
-        found = await traced.diagnose(site.one, TraceRequest("client", "web"))
+        found = await trace(site.one, TraceRequest("client", "web"))
         assert found.verdict.endswith("fails the health check http:/ready (GET /ready returns status 404)")

@@ -10,7 +10,6 @@ from dns.message import from_wire, make_query
 from msgspec.structs import replace
 
 from meshd.diagnose import backends
-from meshd.diagnose import services as diagnosis
 from meshd.dns import message
 from meshd.docker.describe import Describer
 from meshd.docker.engine import ContainerFacts
@@ -29,6 +28,7 @@ from meshd.services.spec import ServiceRequest, ServiceUpdate
 from meshd.state import compose
 from tests.support.attaching import ask, made
 from tests.support.world import World, attach
+from tests.unit.diagnose.asking import ends
 
 PUBLIC, OPEN = "80 publish=8080:80", ("8080:80/tcp",)
 
@@ -364,8 +364,8 @@ async def names_for(site, *projects):
         reply = from_wire(directory.reply_to(client, message.read(query), tcp=False).pack(query))
         found = {each.address for each in reply.answer[0]}
         if "." not in name:
-            ends = await diagnosis.ends(site.three, callers[project].hex(), name)
-            assert found == {ends.target.ip, *(each.end.ip for each in ends.replicas)}
+            traced = await ends(site.three, callers[project].hex(), name)
+            assert found == {traced.target.ip, *(each.end.ip for each in traced.replicas)}
         return sorted(ip_address(each).packed for each in found)
 
     return resolved
