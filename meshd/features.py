@@ -74,7 +74,7 @@ def build(cluster: Cluster, seeds: Seeds) -> Features:
     dns = DnsFeature(cluster)
     endpoints = EndpointsFeature(cluster, addresses.ctx, addresses.former_addresses, dns.resolver)
     monitor = MonitorFeature(cluster, served)
-    hosts = HostsFeature(cluster, seeds, endpoints.ctx, monitor.prober)
+    hosts = HostsFeature(cluster, seeds, endpoints.ctx, monitor.prober, served)
     bridges = BridgesFeature(cluster)
     services = ServicesFeature(
         cluster,

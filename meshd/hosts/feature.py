@@ -32,6 +32,7 @@ from meshd.hosts.routes import ROUTES
 from meshd.hosts.seeds import Seeds
 from meshd.model import Forgotten, Kind
 from meshd.monitor.prober import Prober
+from meshd.plan.served import Served
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.hooks import Hooks, Job, Update
 from meshd.runtime.reports import DevicesChanged
@@ -44,7 +45,9 @@ class HostsFeature(Feature):
 
     routes = ROUTES
 
-    def __init__(self, cluster: Cluster, seeds: Seeds, endpoint_ctx: EndpointContext, prober: Prober) -> None:
+    def __init__(
+        self, cluster: Cluster, seeds: Seeds, endpoint_ctx: EndpointContext, prober: Prober, served: Served
+    ) -> None:
         self.cluster = cluster
         self.seeds = seeds
         self.endpoint_ctx = endpoint_ctx
@@ -55,7 +58,7 @@ class HostsFeature(Feature):
         self.own_address = OwnAddress(cluster, self.seeds, self.offload, self.own_record, cluster.bound)
         self.ring_file = RingFile(cluster.settings.host.state_dir, cluster.node.sealer.keyring)
         self.expiry = Expiry(cluster)
-        self.narrow_paths = NarrowPaths(cluster)
+        self.narrow_paths = NarrowPaths(cluster, served)
 
     async def reload(self) -> Reloaded:
         """Reload the configuration file. Raises MeshdError, in which case nothing has changed."""

@@ -24,6 +24,7 @@ from meshd.model import HostId, NetworkId
 from meshd.node import PathChanged
 from meshd.plan import clamp, names, tunnel
 from meshd.plan.objects import Route
+from meshd.plan.served import Served
 from meshd.runtime import wakeups
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.hooks import Update
@@ -42,9 +43,9 @@ PEERS_PER_ROUND = 32  # the other peers wait for their turn, so a round costs th
 class NarrowPaths:
     """Keeps the tunnels' MTUs and the clamping rules in line with the measured paths."""
 
-    def __init__(self, cluster: Cluster) -> None:
-        self._cluster = cluster
-        self._limits = PathLimits(cluster)
+    def __init__(self, cluster: Cluster, served: Served) -> None:
+        self._cluster, self._served = cluster, served
+        self._limits = PathLimits(cluster, served)
         self.ruleset = self._limits.ruleset
         self._wake = trio.Event()
         self._turns: deque[HostId] = deque()  # the peers whose learned path MTU is read next
@@ -79,7 +80,7 @@ class NarrowPaths:
 
     def service_changed(self, _: Update) -> None:
         """Start a round now if a published service has brought a network into use."""
-        if not self._cluster.served.published() <= self._used:
+        if not self._served.published() <= self._used:
             self._wake.set()
 
     async def run(self) -> None:

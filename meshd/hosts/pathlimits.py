@@ -14,7 +14,7 @@ from meshd.monitor import frames
 from meshd.plan import clamp, names
 from meshd.plan.elements import Elements
 from meshd.plan.objects import Route
-from meshd.plan.served import entry_mac
+from meshd.plan.served import Served, entry_mac
 from meshd.plan.tunnel import LOCAL_TABLE
 from meshd.runtime.cluster import Cluster
 from meshd.state.pathcheck import Limit
@@ -28,8 +28,8 @@ QUOTED_BYTES = 72  # enough for the longest IPv4 header, or for the IPv6 header,
 class PathLimits:
     """Keeps the clamping rules' set elements, and sends the ICMP errors that the kernel does not."""
 
-    def __init__(self, cluster: Cluster) -> None:
-        self._cluster = cluster
+    def __init__(self, cluster: Cluster, served: Served) -> None:
+        self._cluster, self._served = cluster, served
         self.ruleset = clamp.ruleset(cluster.settings.vxlan.port)
         self.limits: Limits = {}
         self._targets: dict[Target, tuple[HostId, NetworkId]] = {}
@@ -71,7 +71,7 @@ class PathLimits:
         """
         cluster, found = self._cluster, dict[Route, int]()
         for (host, id_), limit in self.limits.items():
-            if not limit.needs_errors or id_ not in cluster.served.networks:
+            if not limit.needs_errors or id_ not in self._served.networks:
                 continue
             network = cluster.networks[id_]
             hosted = network.host_access and not network.internal
@@ -83,7 +83,7 @@ class PathLimits:
             behind = (cluster.endpoints[each] for each in cluster.endpoints.at(id_, host))
             ips = [ip for each in behind for ip in each.ips if hosted or len(ip) == 16]
             # Replies to another host's clients take the route to the service's address (services/rules.py).
-            services = (each for each in cluster.served.services.values() if each.network == id_)
+            services = (each for each in self._served.services.values() if each.network == id_)
             ips += [ip for each in services if each.published for ip in each.ips]
             for ip in ips:
                 route = Route(device, ip, b"", table=table)

@@ -266,7 +266,7 @@ def test_senders_adapt_to_a_narrow_path_that_drops_fragments(lab):
         host.call(host.kernel.second_pass, {NET}, ())
         records = {"endpoints": lab.endpoints, "networks": {NET: lab.network}, "hosts": {me: FACTS[me]}}
         settings = SimpleNamespace(vxlan=SimpleNamespace(port=4789))
-        limits = PathLimits(SimpleNamespace(me=me, settings=settings, served=host.served, **records))
+        limits = PathLimits(SimpleNamespace(me=me, settings=settings, **records), host.served)
         limits.replace({(peer, NET): limit})
         host.write(limits.ruleset)
         host.call(host.kernel.tunnel_routes.limit, limits.routes(), {names.bridge(NET)})

@@ -8,7 +8,7 @@ import trio
 from meshd.hosts.narrowpaths import PEERS_PER_ROUND, NarrowPaths
 from meshd.networks.networks import create_network
 from meshd.node.pathmtu import Path
-from meshd.plan.served import entry_mac
+from meshd.plan.served import Served, entry_mac
 from meshd.state.networks.request import NetworkRequest
 from tests.support.world import World
 
@@ -32,7 +32,7 @@ async def test_a_large_cluster_batches_path_changes_but_not_icmp_errors(
         reconciler=SimpleNamespace(in_kernel_thread=nothing_held),
         kernel=SimpleNamespace(tunnel_routes=SimpleNamespace(held=None)),
     )
-    paths, rounds = NarrowPaths(cluster), []
+    paths, rounds = NarrowPaths(cluster, Served()), []
     paths.look = look
     nursery.start_soon(paths.run)
     for _ in range(25):
@@ -53,7 +53,7 @@ async def test_only_networks_in_use_on_this_host_make_a_path_narrow():
     )
     host.kernel.second_pass = lambda *_: None
     host.node.paths[other.me] = Path(other.me, 1400, 1500)
-    blue, paths = await create_network(host, NetworkRequest("blue")), NarrowPaths(host)
+    blue, paths = await create_network(host, NetworkRequest("blue")), NarrowPaths(host, Served())
     await paths.look()
     assert (written, paths.ruleset.wanted()) == ([{}], {})
     host.networks_in_use = lambda: {blue.id}
