@@ -7,7 +7,11 @@ import pytest
 from ninepods import NinePods
 from realkubernetes import START_S, running
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(conda.INSTALL_TIMEOUT_S + 4 * START_S)]
+pytestmark = [
+    pytest.mark.long,
+    pytest.mark.timeout(conda.INSTALL_TIMEOUT_S + 4 * START_S),
+    pytest.mark.lasts(480),
+]
 
 
 @pytest.fixture(scope="module")
