@@ -38,6 +38,12 @@ REASONS = (
     ),
     Reason(
         ".*",
+        "a Kubernetes NetworkPolicy does not allow them",
+        "see which policy denied them: meshctl policy denied",
+        table="_podpolicy",
+    ),
+    Reason(
+        ".*",
         "the network policy, as this host has it, does not allow them",
         "check the isolations and rules: meshctl policy ls",
         table=POLICY_TABLE,

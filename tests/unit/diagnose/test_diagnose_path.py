@@ -254,6 +254,7 @@ def test_it_is_said_what_a_firewall_must_accept(dropped, remedy):
         ("'tcp dport 7947 drop' in chain m_containers of table inet meshd", "gossip and tunnel ports"),
         ("'reject' in chain m_refuse of table inet meshd_services", "no ready backend"),
         ("'drop' in chain m_in4 of table bridge meshd_policy", "the network policy"),
+        ("'drop' in chain m_out4 of table inet meshd_podpolicy", "a Kubernetes NetworkPolicy"),
         ("'drop' in chain m_leaving of table inet meshd", "the cause is unknown"),
     ],
 )
