@@ -151,7 +151,7 @@ def test_host_access_marks_packets_only_while_a_filter_needs_it(lab2, site, new_
     service = site.create(network)
     host.json("policy", "isolate", network, "--select", "app=web", "--ingress", "--egress")
     host.json("policy", "allow", network, "--from", caller.name, "--to", "app=web")
-    assert marks() == (0, False)
+    wait_for("a host without marks", NOTICED_S, lambda: marks() == (0, False))
     filter_reverse_paths(lab2, "prerouting")
     wait_for("the marks", NOTICED_S, lambda: marks() == (2, True))
     firewall(host, "forward", "meta mark & 0x8f000000 != 0 drop")

@@ -81,6 +81,7 @@ def test_a_published_port_has_one_stored_spelling(given, stored):
         (["eth0:80:80"], "not a valid port"),
         ([":80:80"], "not a valid port"),
         (["[::1]:80:80"], "does not route"),
+        (["169.254.53.53:80:80"], "reserved for meshd's name server"),
         (["224.0.0.1:80:80"], "not a host's address"),
         (["[fd00::1]:80:80"], "needs IPv6"),
         (["89-80"], "lower port"),
