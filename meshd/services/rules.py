@@ -26,14 +26,16 @@ a source MAC of its own, its *entry MAC*. The backend's host tracks the connecti
 zone for each entry MAC. Replies must return through the entry host, whatever the route to the client is. So
 the chain ``replies`` replaces each reply with a copy (``dup``) whose next hop is the service's address. That
 leads into the VXLAN device, where ``sending`` addresses the copy to the entry MAC. This ruleset has an ip and
-an ip6 table, because the inet family lacks ``dup``.
+an ip6 table, because the inet family lacks ``dup``. With --host-access the copy enters the
+bridge through the host's own port. It has lost the mark that lets an isolated backend's packets through the
+policy barrier, so ``from_own`` records again that the reply has been judged.
 """
 
 import functools
 import re
 
 from meshd.model import HostId, text_mac
-from meshd.plan import clamp, names
+from meshd.plan import barrier, clamp, names
 from meshd.plan.elements import SetSpec
 from meshd.plan.rulesets import OnAttach, Ruleset
 from meshd.plan.served import SERVICES_MAC, entry_mac
@@ -59,7 +61,12 @@ _BRIDGE = """\
 		icmpv6 type { nd-neighbor-solicit, nd-neighbor-advert } accept
 		ether saddr . IPV saddr @m_targetsV goto m_from_backend
 		iifname "VXLANS*" ether saddr @m_entries goto m_to_local
-		ether saddr @m_own goto m_sending
+		ether saddr @m_own goto m_from_own
+	}
+
+	chain m_from_own {
+		ether daddr SERVICES_MAC meta priority set ACCEPTED_OUT
+		goto m_sending
 	}
 
 	chain m_from_backend {
@@ -270,6 +277,7 @@ def _render(text: str, versions: str = "46") -> str:
             one = one.replace("NAME_SERVERV", server)
             lines.append(_VERSION.sub(version, one.replace("IPV", _FAMILIES[version][0])))
     constants = {
+        "ACCEPTED_OUT": barrier.ACCEPTED_OUT,
         "BRIDGES": names.BRIDGE,
         "PORTS": names.VETH,
         "NARROW_BITS": f"{clamp.SECOND_PASS_MASK:#x}",

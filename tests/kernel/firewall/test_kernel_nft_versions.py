@@ -33,7 +33,7 @@ RULESETS = (
     Guard(999),
     *Tables().rulesets,
     hostaccess.ruleset(),
-    clamp.ruleset(),
+    clamp.ruleset(4789),
 )
 RELEASES = (nfts.INSTALLED, *nfts.NEWER)
 

@@ -211,13 +211,13 @@ def test_a_half_closed_connection_keeps_its_conntrack_entry_for_hours(lab):
 def test_a_remote_backend_answers_on_a_second_uplink_without_a_route_to_the_client(lab):
     private, entry = lab.hosts
     add_port_tables(entry)
-    private.call(private.kernel.route_back, private.balancer.return_paths.marks, set())
+    private.call(private.kernel.route_back, private.balancer.return_paths.marks, set(), names.RETURN_MASK)
     sh(private.ns, "ip route del default; ip -6 route del default; sysctl -qw net.ipv4.conf.all.rp_filter=1")
     with second_uplink(lab, entry) as far:
         for on in br_netfilter_modes(lab):
             for ip, client in zip(SECOND, CLIENT, strict=True):
                 assert [ask(far, ip, 8080, each) for each in PROTOCOLS] == [("web", client)] * 2, (on, ip)
-        private.call(private.kernel.route_back, {}, {names.bridge(NET)})
+        private.call(private.kernel.route_back, {}, {names.bridge(NET)}, names.RETURN_MASK)
         assert ask(far, SECOND[0], 8080, seconds=SILENCE_S) == "TimeoutError"
 
 
