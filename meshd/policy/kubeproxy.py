@@ -6,7 +6,9 @@ names of the chains that it describes, in either table.
 
 ``may_defer``, ``deferred``, ``late``: a pod's packet to its gateway may be meant for a ClusterIP. If no rule
 allows that address, the verdict waits until br_netfilter has translated it. The packet is then judged by its
-backend. It is too late for refusal.py by then, so ``refuse`` answers for ``isolate --reject``.
+backend. It is too late for refusal.py by then, so ``isolate --reject`` answers with an ICMP error; the
+kernel would not translate a reset. If the address was no ClusterIP, the set ``untranslated`` notes that, and
+later packets get the usual answer.
 
 ``vouch``: the bridge sees a backend's reply under another address than the request, so it would take the
 reply for a new flow. Replies are marked instead. They exist only if a request has passed.
@@ -20,10 +22,25 @@ from collections.abc import Mapping
 
 from meshd.model import Endpoint, EndpointId, HostId, Network, NetworkId
 from meshd.plan import barrier, names
-from meshd.plan.elements import SetSpec, for_ip
+from meshd.plan.elements import LEARNED_SIZE, SetSpec, for_ip
 from meshd.plan.rulesets import Ruleset
 from meshd.policy.records import Policies
-from meshd.policy.words import ADDRESSES, BACK, CLASS, FAMILY, IN, OUT, PORT, REFUSED, VERSIONS, render, words
+from meshd.policy.words import (
+    ADDRESSES,
+    BACK,
+    CLASS,
+    FAMILY,
+    IN,
+    NUMBER,
+    OUT,
+    PORT,
+    PROTOCOL,
+    REFUSED,
+    VERSIONS,
+    learned_set,
+    render,
+    words,
+)
 from meshd.state.endpoints import EndpointIndex
 from meshd.state.networks.kubernetes import is_kubernetes
 
@@ -31,6 +48,7 @@ FLAG = barrier.POD_REPLY
 # The priorities of a packet whose verdict is deferred: before conntrack has seen it, and afterwards.
 DEFERRED, _TRACKED, _TRANSLATED = "0:3a", "0:3b", "0:3d"
 _OWN_CALL_TTL, _FORWARDED_TTL, _HARMLESS_TTL = 58, 59, 60
+_UNTRANSLATED_S = 60
 
 POLICY_SETS = {
     "proxied": SetSpec(FAMILY, (PORT,)),  # the bridge ports of pods that are isolated for egress
@@ -65,13 +83,17 @@ _LATE = f"""
 
 	chain m_late_tracked {{
 		jump m_out
-		meta priority {REFUSED} meta mark set meta mark | {FLAG} meta priority set 0:0
+		meta priority != {REFUSED} return
+		update @m_untranslated4 {{ ip daddr . meta l4proto . th dport }}
+		update @m_untranslated6 {{ ip6 daddr . meta l4proto . th dport }}
+		meta mark set meta mark | {FLAG} meta priority set 0:0
 	}}
 """
 
 _MAY_DEFER = """
 	chain m_may_defer$v {
 		udp dport 53 $peer @m_resolvers$v return
+		iifname @m_rejecting_out $peer . meta l4proto . th dport @m_untranslated$v return
 		jump m_ask_$request
 		$cls != $passes $cls set $deferred
 	}
@@ -88,33 +110,33 @@ _ASK = """
 	}
 """
 
-_SETS = {
+SETS = {
     "devices": SetSpec("inet", (PORT,)),  # this host's own devices on the pod networks
     **{f"pods{version}": SetSpec("inet", (address,)) for version, address in ADDRESSES.items()},
     **{f"selves{version}": SetSpec("inet", (address, address)) for version, address in ADDRESSES.items()},
 }
 
-_CHAINS = f"""
+CHAINS = f"""
 	chain m_prerouting {{
 		type filter hook prerouting priority dstnat + 8; policy accept;
-		meta priority {DEFERRED} iifname "{names.BRIDGE}*" goto m_deferred
+		meta priority {DEFERRED} iifname "{names.BRIDGE}*" jump m_deferred
+		ct status dnat ct direction reply goto m_vouch
 	}}
 
 	chain m_deferred {{
-		ct state new,established,related meta priority set {_TRACKED}
+		ct direction original meta priority set {_TRACKED}
 		ct status dnat ct direction original meta priority set {_TRANSLATED}
 	}}
 
 	chain m_forward {{
 		type filter hook forward priority filter + 15; policy accept;
-		meta mark & {FLAG} != 0 ct state != untracked iifname "{names.BRIDGE}*" goto m_refuse
-		ct status dnat ct direction reply goto m_vouch
-		ct status dnat oifname @m_devices goto m_forwarded
+		meta mark & {FLAG} != 0 ct direction original iifname "{names.BRIDGE}*" reject
+		ct status dnat ct direction original oifname @m_devices goto m_forwarded
 	}}
 
 	chain m_input {{
 		type filter hook input priority filter - 5; policy accept;
-		meta mark & {FLAG} != 0 iifname "{names.BRIDGE}*" goto m_refuse
+		meta mark & {FLAG} != 0 iifname "{names.BRIDGE}*" reject
 	}}
 
 	chain m_output {{
@@ -122,11 +144,6 @@ _CHAINS = f"""
 		ip ttl {_OWN_CALL_TTL}-{_FORWARDED_TTL} ip daddr @m_pods4 ip ttl set {_HARMLESS_TTL}
 		ip6 hoplimit {_OWN_CALL_TTL}-{_FORWARDED_TTL} ip6 daddr @m_pods6 ip6 hoplimit set {_HARMLESS_TTL}
 		ct status dnat ct direction reply goto m_vouch
-	}}
-
-	chain m_refuse {{
-		meta l4proto tcp reject with tcp reset
-		reject
 	}}
 
 	chain m_vouch {{
@@ -159,6 +176,8 @@ def chains() -> str:
     """Return the chains of the policy's bridge table."""
     text = _LATE
     for version in VERSIONS:
+        key = f"type {ADDRESSES[version]} . {PROTOCOL} . {NUMBER}"
+        text += learned_set(f"untranslated{version}", key, _UNTRANSLATED_S, LEARNED_SIZE)
         text += render(_MAY_DEFER, words(OUT, version), deferred=DEFERRED)
         text += "".join(render(_ASK, words(way, version, IN) | conditions(way, version)) for way in BACK)
     return text
@@ -175,7 +194,7 @@ class KubeProxy(Ruleset):
         endpoints: EndpointIndex,
         policy_tables: Ruleset,
     ) -> None:
-        super().__init__("kubeproxy", _SETS, {"inet": _CHAINS}, from_records=False)
+        super().__init__("kubeproxy", SETS, {"inet": CHAINS}, from_records=False)
         self._me = me
         self._policies = policies
         self._networks = networks

@@ -1,0 +1,32 @@
+"""The kernel takes the tables for pod networks, and nft can load its own listing of them."""
+
+import subprocess
+
+import pytest
+
+from meshd.kubernetes.protocol import ANYWHERE, Block, LocalPod, PeerPod, Policy, Port, Rule, Update
+from meshd.kubernetes.rules import Remote, Rules
+from meshd.kubernetes.tables import Interface, PodTables
+from meshd.plan import firewall
+from meshd.plan.rulesets import Ruleset
+from meshd.policy import chains, kubeproxy
+
+
+@pytest.mark.guest
+def test_the_tables_load_with_their_elements_and_again_from_their_listing():
+    ips, tables, rules = (bytes([10, 0, 0, 2]), b"\xfd" + bytes(14) + b"\2"), PodTables(), Rules()
+    ports = Port("SCTP", 200, 1100), Port("UDP")
+    allowed = Rule(("a",), ANYWHERE, ports), Rule(("a",), (Block("192.0.2.0/24", ("192.0.2.7/32",)),))
+    rules.apply(Update(True, {"x": Policy(allowed, allowed[:1])}, {"p": LocalPod("1", policies=("x",))}))
+    tables.put_interface("mh1", Interface("p", "1", bytes(16), bytes(6), ips), rules)
+    for ip in ips:
+        tables.put_remote(Remote(ip, PeerPod("1", ("a",))))
+    script = firewall.script(tables.text("pods"), tables.wanted(), "pods", tables.sets)
+    script += Ruleset("policy", chains.SETS, chains.CHAINS).text("policy")
+    script += Ruleset("proxy", kubeproxy.SETS, {"inet": kubeproxy.CHAINS}).text("proxy")
+    twice = 'nft -f - && saved=$(nft list ruleset) && nft flush ruleset && echo "$saved" | nft -f - && nft list ruleset'
+    done = subprocess.run(
+        ["unshare", "--net", "sh", "-c", twice], input=script, text=True, capture_output=True
+    )
+    assert not done.stderr
+    assert "10.0.0.2 . 192.0.2.8-192.0.2.255" in done.stdout
