@@ -88,7 +88,7 @@ _LATE = f"""
 		update @m_untranslated6 {{ ip6 daddr . meta l4proto . th dport }}
 		meta mark set meta mark | {FLAG} meta priority set 0:0
 	}}
-"""
+"""  # noqa: S608 - nftables rules, not SQL
 
 _MAY_DEFER = """
 	chain m_may_defer$v {
