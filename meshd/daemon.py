@@ -117,14 +117,14 @@ async def _serve(daemon: startup.Daemon, facts: HostFacts, passed: PassedSockets
     cluster, features = daemon.cluster, daemon.features
     run_dir = Path(cluster.settings.host.run_dir)
     async with trio.open_nursery() as nursery:
-        cluster.start(nursery)
+        cluster.tasks.start(nursery)
         nursery.start_soon(cluster.disk.run, cluster.store.snapshot)
         nursery.start_soon(_gossip, cluster)
         nursery.start_soon(features.addresses.confirmations.run, cluster)
         nursery.start_soon(features.hosts.seeds.run, cluster, cluster.node.use_seeds)
-        nursery.start_soon(cluster.streams.serve)
+        nursery.start_soon(cluster.peers.streams.serve)
         await _unless_disk_fails(features.hosts.own_record.publish, facts)
-        await _unless_disk_fails(invitations.bind_earlier, cluster)
+        await _unless_disk_fails(invitations.bind_earlier, cluster.writer, cluster.node)
         cluster.gossip.underlay(facts.underlay_mtu)
         await _unless_disk_fails(adopt.at_start, features.endpoints.ctx)
         await _unless_disk_fails(ledger.at_start, cluster, features.policy.enforcer, features.policy.ledger)
@@ -184,7 +184,7 @@ async def _serve(daemon: startup.Daemon, facts: HostFacts, passed: PassedSockets
             await cluster.reconciler.remove_rulesets()
         else:
             await handover.at_stop(
-                cluster, features.policy.enforcer, features.policy.ledger, features.policy.handover
+                cluster.reconciler, features.policy.enforcer, features.policy.ledger, features.policy.handover
             )
             await cluster.reconciler.release_forwarding()
         nursery.cancel_scope.cancel()
@@ -195,7 +195,7 @@ async def _gossip(cluster: Cluster) -> None:
     clocks = rollback.Watch(cluster, rollback.Clocks())
 
     def woken(late: float) -> None:
-        cluster.lag.note(cluster.now(), late)
+        cluster.lag.note(cluster.clock.now(), late)
         clocks.look()
 
     await cluster.gossip.run(woken, WOKEN_S)
@@ -239,7 +239,7 @@ async def _until_stopped(cluster: Cluster, hosts: HostsFeature) -> None:
                     nursery.start_soon(_hup, hosts)  # in its own task, so a reload cannot delay a stop
                     continue
                 log.info("stopping", signal=signal.Signals(number).name)
-                cluster.node.restarting(cluster.now(), RESTART_ANNOUNCED_S)
+                cluster.node.restarting(cluster.clock.now(), RESTART_ANNOUNCED_S)
                 cluster.gossip.pump()
                 scope.cancel()
 

@@ -32,8 +32,10 @@ from meshd.model import Address, Forgotten, HostId, Kind, MemberFacts
 from meshd.node import Node, Trust
 from meshd.node.expulsion import FORMER_MAX
 from meshd.plan import names
+from meshd.runtime.clock import Clock
 from meshd.runtime.cluster import Cluster, Drivers, cluster_id
 from meshd.runtime.diskwriter import DiskWriter
+from meshd.runtime.events import EventBus
 from meshd.runtime.gossip import Gossip, bind
 from meshd.runtime.reconcile import Reconciler
 from meshd.runtime.streams import Streams
@@ -165,8 +167,9 @@ def connect(
     who, writer = host.who, DiskWriter(host.journal)
     writer.keep_reserve()
     cluster = Cluster(
-        me=who.host, settings=settings, source=source, store=host.store, disk=writer, entropy=os.urandom,
-        boot_id=boot_id(), mark=names.cluster_mark(cluster_id(who.secret)), secret=who.secret,
+        me=who.host, settings=settings, source=source, store=host.store, disk=writer, clock=Clock(),
+        events=EventBus(time.time), entropy=os.urandom, boot_id=boot_id(),
+        mark=names.cluster_mark(cluster_id(who.secret)), secret=who.secret,
         operator=host.operator, former_operators=host.former_operators, bound=place.bound, kernel=namespace,
         tunnel_key=hostkeys.public_key(hostkeys.tunnel_secret(who.key)),
         connect=partial(_drivers, host, place, watch, watchdog),
@@ -210,7 +213,12 @@ def _drivers(host: Host, place: Sockets, watch: Watch, watchdog: Watchdog, clust
         node.ring_talk.offer(*token, now)
     gossip = Gossip(node, place.udp, cluster.on_event, watchdog.loop("gossip"))
     listener = trio.SocketListener(trio.socket.from_stdlib_socket(place.tcp))
-    streams = Streams(gossip, lambda peer: _channel(node, peer), listener, partial(queries.answer, cluster))
+    streams = Streams(
+        gossip,
+        lambda peer: _channel(node, peer),
+        listener,
+        lambda name, body: queries.answer(cluster.peers, name, body),
+    )
 
     reconciler = Reconciler(
         namespace, watch, cluster.view,
@@ -227,7 +235,7 @@ def report_state(cluster: Cluster, adoption: Adoption, host: Host) -> None:
 
     After a loss, the host must also sync with its peers again.
     """
-    who, journal, now = host.who, host.journal, cluster.now()
+    who, journal, now = host.who, host.journal, cluster.clock.now()
     for note in journal.notes:
         log.warning("state", note=note)
     if not (who.new or journal.found):

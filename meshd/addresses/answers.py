@@ -9,8 +9,10 @@ from meshd.messages import BlockAnswer, Held, Hold, News, SubnetAsk
 from meshd.model import NO_PARENT, Grant, HostId, Item, Kind
 from meshd.networks.grant_requests import Ask, news
 from meshd.networks.update import add_for
-from meshd.runtime.cluster import Cluster
+from meshd.runtime.alarms import Alarms
+from meshd.runtime.peers import Peers
 from meshd.runtime.tables import Tables
+from meshd.runtime.writer import RecordWriter
 from meshd.state.addresses.grants import grant_item
 
 NAMINGS_ALONG = 2
@@ -38,7 +40,7 @@ async def answer(ctx: AddressContext, peer: HostId, ask: Ask) -> None:
     cluster = ctx.cluster
     answer = await answer_for(ctx, peer, ask)
     namings = _namings(cluster, (item.id for item in answer.grants))
-    cluster.send(peer, [*map(news, _last_at(cluster, answer.grants)), *namings, answer])
+    cluster.peers.send(peer, [*map(news, _last_at(cluster, answer.grants)), *namings, answer])
 
 
 def _last_at(tables: Tables, grants: Sequence[Item]) -> Iterator[Item]:
@@ -69,22 +71,24 @@ def _namings(tables: Tables, grants: Iterable[bytes]) -> Iterator[News]:
                 yield news(grant_item(grant))
 
 
-async def vouch(cluster: Cluster, peer: HostId, hold: Hold) -> None:
+async def vouch(
+    tables: Tables, writer: RecordWriter, peers: Peers, alarms: Alarms, peer: HostId, hold: Hold
+) -> None:
     """Confirm to a peer which of the grants listed in its request ``hold`` are on this host's disk.
 
     Nothing is sent if none of them are, or if this host's state may be outdated.
 
     A disk error is not logged here: it already raises an alarm, and peers ask twice a second.
     """
-    if cluster.alarms.state_in_doubt:
+    if alarms.state_in_doubt:
         return
-    sound = cluster.grants.sound
+    sound = tables.grants.sound
     # List the grants before waiting for the disk write, which may not include grants that arrive later.
     here = [key for key in hold.grants if sound(key)]
     try:
-        await cluster.on_disk()
+        await writer.on_disk()
     except Unavailable:
         return
     known = tuple(key for key in here if sound(key))  # check again: a conflicting grant may have arrived
-    if known and not cluster.alarms.state_in_doubt:
-        cluster.send(peer, [*_namings(cluster, known), Held(known)])
+    if known and not alarms.state_in_doubt:
+        peers.send(peer, [*_namings(tables, known), Held(known)])

@@ -54,14 +54,14 @@ class Confirmations:
             self._wake, self._awaited = trio.Event(), trio.Event()
             unasked = _excused(cluster)
             done = self._waiting.take_confirmed(unasked)
-            for confirmer, keys in self._waiting.due(cluster.now(), cluster.alive(), unasked).items():
+            for confirmer, keys in self._waiting.due(cluster.clock.now(), cluster.alive(), unasked).items():
                 along = [News((grant_item(grant),)) for grant in map(self._book.grant, keys) if grant]
-                cluster.send(confirmer, [*along, Hold(tuple(keys))])
+                cluster.peers.send(confirmer, [*along, Hold(tuple(keys))])
             if done:
                 self._changed.set()
                 self._changed = trio.Event()
                 try:
-                    await cluster.commit([self._record(key) for key in done])
+                    await cluster.writer.commit([self._record(key) for key in done])
                 # the grants stay usable, but must be confirmed again after a restart
                 except MeshdError as error:
                     log.warning("could not save the confirmed grants", error=error.what, seldom=True)

@@ -48,9 +48,11 @@ class AddressesFeature(Feature):
                 Kind.FORMER_ADDRESS: self.former_addresses.changed,
             },
             on_message={
-                BlockAsk: cluster.in_background(partial(answers.answer, self.ctx)),
-                SubnetAsk: cluster.in_background(partial(answers.answer, self.ctx)),
-                Hold: cluster.in_background(partial(answers.vouch, cluster)),
+                BlockAsk: cluster.tasks.in_background(partial(answers.answer, self.ctx)),
+                SubnetAsk: cluster.tasks.in_background(partial(answers.answer, self.ctx)),
+                Hold: cluster.tasks.in_background(
+                    partial(answers.vouch, cluster, cluster.writer, cluster.peers, cluster.alarms)
+                ),
                 Held: confirmations.heard,
             },
             jobs=[Job(partial(space.prefetch_blocks, cluster, self.grant_requests), needs_sync=True)],

@@ -18,7 +18,10 @@ from meshd.model import EndpointId, HostId, Item, NetworkId
 from meshd.networks.grant_requests import Refusal
 from meshd.networks.networks import book_for, check_gives_addresses
 from meshd.networks.peer_waits import not_taken_over
+from meshd.node import Node
+from meshd.runtime.alarms import Alarms
 from meshd.runtime.cluster import Cluster
+from meshd.runtime.tables import Tables
 from meshd.state.addresses.allocation import Full, NeedBlock, choose, holdings
 from meshd.state.addresses.confirm import Unconfirmed
 from meshd.state.addresses.layout import IndexSpace, Layout, Prefix
@@ -83,7 +86,7 @@ async def reserve_exactly(to: Recipient, space: IndexSpace, want: int) -> int:
         if isinstance(found, Unconfirmed):
             await wait(to.cluster, to.ctx.confirmations, found)
         elif found.owners[0] in to.cluster.forgotten:
-            raise not_taken_over(to.cluster, f"{found.what}, which was forgotten")
+            raise not_taken_over(to.cluster, to.cluster.node, f"{found.what}, which was forgotten")
         # Skip an owner that seems to be down, but only on the first attempt. On later attempts, the previous
         # owner has just handed the index to a host that it considers alive.
         elif not number:
@@ -148,20 +151,27 @@ async def _reserve_any(to: Recipient, space: IndexSpace) -> int:
                     tried.add(owner)
             return _index(_take(to, space, {*tried, *cluster.members}))
         except Unavailable as error:
-            raise unconfirmed or _explained(cluster, space, error, refusals) from None
+            raise unconfirmed or _explained(
+                cluster, cluster.node, cluster.alarms, space, error, refusals
+            ) from None
 
 
 def _explained(
-    cluster: Cluster, space: IndexSpace, error: Unavailable, refusals: list[Unavailable]
+    tables: Tables,
+    node: Node,
+    alarms: Alarms,
+    space: IndexSpace,
+    error: Unavailable,
+    refusals: list[Unavailable],
 ) -> Unavailable:
     """Add the cause to a "no free address" error if a block's owner refused a request or was forgotten."""
-    if isinstance(error, Full) or cluster.allocation_stopped:
+    if isinstance(error, Full) or alarms.allocation_stopped:
         return error
-    for holding in holdings(space, cluster.grants, cluster.usage):
-        if holding.free and holding.owner in cluster.forgotten:
-            name = cluster.host_name(holding.owner)
+    for holding in holdings(space, tables.grants, tables.usage):
+        if holding.free and holding.owner in tables.forgotten:
+            name = tables.host_name(holding.owner)
             what = f"no free address of network {space.name} is reachable: {name} has {holding.free} free"
-            return not_taken_over(cluster, f"{what} and was forgotten")
+            return not_taken_over(tables, node, f"{what} and was forgotten")
     return Unavailable(f"{error.what}; {refusals[0].what}", refusals[0].hint) if refusals else error
 
 
@@ -201,11 +211,11 @@ def _take(
     outdated.
     """
     cluster = to.cluster
-    check_gives_addresses(cluster)
+    check_gives_addresses(cluster.alarms)
     book = book_for(cluster, to.network, to.layout)
     try:
         index = choose(
-            space, book, cluster.usage, cluster.me, cluster.now(),
+            space, book, cluster.usage, cluster.me, cluster.clock.now(),
             want=want, mine=to.mine, tried=tried, name_of=cluster.host_name,
         )  # fmt: skip
     except (NeedBlock, Unconfirmed) as need:
@@ -220,7 +230,7 @@ def _index(found: int | NeedBlock | Unconfirmed) -> int:
     return found
 
 
-def unreachable(cluster: Cluster, network: NetworkId) -> set[HostId]:
+def unreachable(tables: Tables, network: NetworkId) -> set[HostId]:
     """Return the hosts that own blocks of a network and are not alive in this host's view."""
-    owners = {owner for owner, _ in cluster.grants.blocks(network) if owner is not None}
-    return owners - set(cluster.alive())
+    owners = {owner for owner, _ in tables.grants.blocks(network) if owner is not None}
+    return owners - set(tables.alive())

@@ -106,7 +106,7 @@ def _left_over(to: Recipient, lengths: Set[int]) -> Iterator[tuple[bytes, ...]]:
         for index in range(*space.auto_part(block.start, block.end)) if space is not None else ():
             ips = tuple(ip for ip in to.layout.ips(index) if len(ip) in lengths)
             places = [place_of(ip) for ip in ips]
-            if not any(place in use.holders or use.cooling(place, cluster.now()) for place in places):
+            if not any(place in use.holders or use.cooling(place, cluster.clock.now()) for place in places):
                 yield ips
 
 
@@ -119,7 +119,7 @@ async def allot_within(to: Recipient, within: Prefix) -> Allotted:
     if to.layout.index_of(first.packed) is not None:
         index = await obtain.reserve_within(to, within)
         return Allotted(index, to.layout.ips(index))
-    use, now = to.cluster.usage.of(singles_of(to.network.id)), to.cluster.now()
+    use, now = to.cluster.usage.of(singles_of(to.network.id)), to.cluster.clock.now()
     full = Unavailable(f"no free address in {within}", "use a larger --ip-range")
     ips = ((first + offset).packed for offset in range(min(within.num_addresses, WITHIN_MAX)))
     free = (

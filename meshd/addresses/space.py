@@ -17,7 +17,11 @@ from meshd.model import HostId, Item, Kind, Network, NetworkId
 from meshd.networks.grant_requests import GrantRequests
 from meshd.networks.networks import facts, is_local, known, live
 from meshd.networks.peer_waits import check_fresh
+from meshd.runtime.alarms import Alarms
+from meshd.runtime.clock import Clock
 from meshd.runtime.cluster import Cluster
+from meshd.runtime.tables import Tables
+from meshd.runtime.writer import RecordWriter
 from meshd.state.addresses import blocks
 from meshd.state.addresses.allocation import holdings, low_water
 from meshd.state.addresses.confirm import Unconfirmed
@@ -28,8 +32,8 @@ from meshd.state.addresses.singles import SingleSpace, singles_of, space_of
 
 def fetch_ahead(cluster: Cluster, grant_requests: GrantRequests, network: Item) -> None:
     """Fetch another block in the background if few addresses are left, so that an attach rarely waits."""
-    if not is_local(network) and any(map(_low(cluster), Layout.of(network).spaces)):
-        cluster.background(fetch, cluster, grant_requests, network.id)
+    if not is_local(network) and any(map(_low(cluster, cluster.clock), Layout.of(network).spaces)):
+        cluster.tasks.background(fetch, cluster, grant_requests, network.id)
 
 
 def prefetch_blocks(cluster: Cluster, grant_requests: GrantRequests) -> None:
@@ -39,17 +43,17 @@ def prefetch_blocks(cluster: Cluster, grant_requests: GrantRequests) -> None:
     host a share are skipped: their addresses go only to hosts that need them.
     """
     hosts = len(cluster.alive())
-    if hosts < 2 or cluster.draining or cluster.allocation_stopped:
+    if hosts < 2 or cluster.draining or cluster.alarms.allocation_stopped:
         return
     for item in live(cluster):
         if is_local(item) or facts(item).removing or cluster.grants.owned(item.id, cluster.me):
             continue
         if any(space.auto[1] - space.auto[0] >= BLOCK_SHARE * hosts for space in Layout.of(item).spaces):
-            cluster.background(fetch, cluster, grant_requests, item.id)
+            cluster.tasks.background(fetch, cluster, grant_requests, item.id)
 
 
-def _low(cluster: Cluster) -> Callable[[IndexSpace], bool]:
-    return lambda space: low_water(space, cluster.grants, cluster.usage, cluster.me, cluster.now())
+def _low(tables: Tables, clock: Clock) -> Callable[[IndexSpace], bool]:
+    return lambda space: low_water(space, tables.grants, tables.usage, tables.me, clock.now())
 
 
 async def fetch(cluster: Cluster, grant_requests: GrantRequests, network_id: NetworkId) -> None:
@@ -67,7 +71,7 @@ async def fetch(cluster: Cluster, grant_requests: GrantRequests, network_id: Net
         if not first:
             return
         async with cluster.locks.asking(network_id):
-            for space in filter(_low(cluster), Layout.of(known(cluster, item)).spaces):
+            for space in filter(_low(cluster, cluster.clock), Layout.of(known(cluster, item)).spaces):
                 for holding in holdings(space, cluster.grants, cluster.usage):
                     if holding.owner in away or not holding.givable:
                         continue
@@ -85,18 +89,18 @@ async def transfer(ctx: AddressContext, asker: HostId, ask: BlockAsk) -> list[It
     answers. If the answer is lost, ``asker`` gets the addresses late, but they are never granted twice.
     """
     cluster = ctx.cluster
-    await check_fresh(cluster)
-    space = await _asked(cluster, ask)
+    await check_fresh(cluster, cluster.node, cluster.gossip, cluster.clock)
+    space = await _asked(cluster, cluster.writer, ask)
     if ask.exact and ask.size == 1 and (grant := await split.split_for(ctx, ask.network, ask.start)):
         return [grant]
     try:
-        grants = _cut(cluster, space, asker, ask)
+        grants = _cut(cluster, cluster.alarms, cluster.clock, space, asker, ask)
     except Unconfirmed as unconfirmed:
         await wait(cluster, ctx.confirmations, unconfirmed)
-        grants = _cut(cluster, space, asker, ask)
+        grants = _cut(cluster, cluster.alarms, cluster.clock, space, asker, ask)
     for grant in grants:
         cluster.grants.add(grant)
-    await cluster.commit(grants)
+    await cluster.writer.commit(grants)
     if isinstance(space, SingleSpace) and (first := cluster.grants.genesis(ask.network)) is not None:
         # The peer can validate these grants only with their root: the grant that gives all addresses that are
         # allocated singly to the network's creator. The peer may not have that grant yet.
@@ -104,39 +108,41 @@ async def transfer(ctx: AddressContext, asker: HostId, ask: BlockAsk) -> list[It
     return grants
 
 
-async def _asked(cluster: Cluster, ask: BlockAsk) -> IndexSpace:
+async def _asked(tables: Tables, writer: RecordWriter, ask: BlockAsk) -> IndexSpace:
     """Return the range of indices in which the requested addresses lie. Raises Unavailable."""
-    item = cluster.store.get(Kind.NETWORK, ask.network)
+    item = tables.store.get(Kind.NETWORK, ask.network)
     if item is None and ask.exact and ask.size == 1:
-        item = next((each for each in live(cluster) if singles_of(each.id) == ask.network), None)
+        item = next((each for each in live(tables) if singles_of(each.id) == ask.network), None)
         if item is not None:
-            if split.creator(cluster, item.id) == cluster.me:
-                await split.write_root(cluster, item.id)
+            if split.creator(tables, item.id) == tables.me:
+                await split.write_root(tables, writer, item.id)
             return space_of(item.id, facts(item).name, ask.start, "the address")
     if item is None or not isinstance(item.body, Network):
         raise Unavailable("the network is not known here, or was removed")
-    space = Layout.of(known(cluster, item)).space_at(ask.start)
+    space = Layout.of(known(tables, item)).space_at(ask.start)
     if space is None or (ask.exact and ask.start + ask.size > space.end):
         raise Unavailable("no subnet known to this host contains these addresses")
     return space
 
 
-def _cut(cluster: Cluster, space: IndexSpace, asker: HostId, ask: BlockAsk) -> list[Item]:
+def _cut(
+    tables: Tables, alarms: Alarms, clock: Clock, space: IndexSpace, asker: HostId, ask: BlockAsk
+) -> list[Item]:
     # Allocation may have stopped while this host waited for other hosts to confirm a grant.
-    if cluster.allocation_stopped:
+    if alarms.allocation_stopped:
         raise Unavailable(
-            f"{cluster.host_name(cluster.me)} has stopped allocating addresses: {cluster.allocation_stopped}"
+            f"{tables.host_name(tables.me)} has stopped allocating addresses: {alarms.allocation_stopped}"
         )
-    use, alive = cluster.usage.of(ask.network), cluster.alive()
+    use, alive = tables.usage.of(ask.network), tables.alive()
     # A recently released address is normally not granted, but it is if the peer asks for that very address.
-    busy = {*use.used} if ask.exact else use.busy(cluster.now())
+    busy = {*use.used} if ask.exact else use.busy(clock.now())
     if isinstance(space, SingleSpace):
-        users = [cluster.endpoints.get(id_) for id_ in use.holders.get(ask.start, ())]
+        users = [tables.endpoints.get(id_) for id_ in use.holders.get(ask.start, ())]
         if all(user is not None and user.host == asker for user in users):
             # No endpoint outside the requesting host uses the address, so the address may be granted.
             busy.discard(ask.start)
     cut = partial(
-        blocks.transfer, cluster.grants, space, cluster.me, asker,
+        blocks.transfer, tables.grants, space, tables.me, asker,
         size=ask.size, exact=ask.start if ask.exact else None, live=len(alive), alive=alive,
     )  # fmt: skip
     if use.kept and not ask.exact:

@@ -14,8 +14,9 @@ from meshd.model import ID_BYTES, EndpointId, HostId, Item, NetworkId, text_ip
 from meshd.networks.grant_requests import GrantRequests
 from meshd.networks.networks import by_id, is_local
 from meshd.networks.peer_waits import not_taken_over
-from meshd.runtime.cluster import Cluster
+from meshd.node import Node
 from meshd.runtime.tables import Tables
+from meshd.runtime.writer import RecordWriter
 from meshd.state.addresses.confirm import Unconfirmed
 from meshd.state.addresses.grants import grant_item
 from meshd.state.addresses.layout import Layout
@@ -47,7 +48,7 @@ async def _own(to: Recipient, ip: bytes) -> None:
     single = space_of(to.network.id, to.layout.name, place, text_ip(ip))
     try:
         if cluster.grants.genesis(single.network) is None:
-            await _begin(cluster, to.ctx.grant_requests, to.network.id, place)
+            await _begin(cluster, cluster.writer, cluster.node, to.ctx.grant_requests, to.network.id, place)
         await obtain.reserve_exactly(to, single, place)
     except Unavailable as error:
         owner = cluster.grants.owner_of(single.network, place) or creator(cluster, to.network.id)
@@ -61,7 +62,14 @@ async def _own(to: Recipient, ip: bytes) -> None:
         raise Unavailable(error.what, hint) from None
 
 
-async def _begin(cluster: Cluster, grant_requests: GrantRequests, network: NetworkId, place: int) -> None:
+async def _begin(
+    tables: Tables,
+    writer: RecordWriter,
+    node: Node,
+    grant_requests: GrantRequests,
+    network: NetworkId,
+    place: int,
+) -> None:
     """Obtain a network's root grant for singly allocated addresses (``write_root``) from its creator.
 
     The same request asks for one such address, which the number ``place`` identifies.
@@ -69,18 +77,20 @@ async def _begin(cluster: Cluster, grant_requests: GrantRequests, network: Netwo
     The creator must write the root grant itself. If it received a grant in its own name that it did not
     write, it would conclude that it has lost state. Raises Unavailable.
     """
-    host = creator(cluster, network)
+    host = creator(tables, network)
     if host is None:
         hint = "retry once this host has synced with the other hosts"
         raise Unavailable("this host does not know yet which host created the network", hint)
-    if host == cluster.me:
-        await write_root(cluster, network)
-    elif host in cluster.forgotten:
-        raise not_taken_over(cluster, f"host {cluster.host_name(host)} created the network and was forgotten")
-    elif host in cluster.alive():
+    if host == tables.me:
+        await write_root(tables, writer, network)
+    elif host in tables.forgotten:
+        raise not_taken_over(
+            tables, node, f"host {tables.host_name(host)} created the network and was forgotten"
+        )
+    elif host in tables.alive():
         await grant_requests.block(host, singles_of(network), 1, place)
     else:
-        name = cluster.host_name(host)
+        name = tables.host_name(host)
         raise Unavailable(
             f"host {name}, which created the network and grants unpaired addresses, is not alive",
             f"bring {name} back, or omit --ip for one IP family; "
@@ -141,7 +151,7 @@ async def _split_here(to: Recipient, index: int, using: dict[EndpointId, bytes])
         await obtain.reserve(keeper._replace(mine=to.mine | using.keys()), index)
         item = split(cluster.grants, network, index, cluster.me)
         cluster.grants.add(item)  # before any await, so that the index cannot be allocated meanwhile
-        await cluster.commit([item])
+        await cluster.writer.commit([item])
     except Unavailable:
         # The failure is harmless if the owner has already made the two addresses separately allocatable.
         if split_grant(cluster.grants, network, index) is None:
@@ -190,15 +200,15 @@ def creator(tables: Tables, network: NetworkId) -> HostId | None:
     return None if first is None else first.owner
 
 
-async def write_root(cluster: Cluster, network: NetworkId) -> Item:
+async def write_root(tables: Tables, writer: RecordWriter, network: NetworkId) -> Item:
     """Write the root grant for a network's addresses that are allocated singly, not as an IPv4/IPv6 pair.
 
     The grant makes the network's creator the first owner of all such addresses. Only the creator may call
     this function, or its successor if the creator was forgotten. Raises Unavailable.
     """
-    item = root(cluster.grants, network)
+    item = root(tables.grants, network)
     if item is None:
         raise Unavailable("this host does not know yet which host created the network")
-    if cluster.store.get(item.kind, item.id) is None:
-        await cluster.commit([item])
+    if tables.store.get(item.kind, item.id) is None:
+        await writer.commit([item])
     return item

@@ -23,7 +23,6 @@ class Api:
 
     def __init__(self, features: Sequence[Feature], access: Access, *, log: Any = None) -> None:
         self._feature_of = {route: feature for feature in features for route in feature.routes}
-        self.cluster = features[0].cluster  # type: ignore[attr-defined]
         self.access = access
         self.log = log if log is not None else structlog.get_logger("meshd.api")
 
@@ -40,7 +39,7 @@ class Api:
 
         try:
             self._authorise(route, request)
-            response = await route.answer(self._feature_of[route], Call(self.cluster, request, path_value))
+            response = await route.answer(self._feature_of[route], Call(request, path_value))
         except MeshdError as error:
             record(error.code, error.what)
             raise

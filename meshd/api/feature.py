@@ -43,11 +43,11 @@ METRICS: tuple[Metric["ApiFeature"], ...] = (
     Metric("loop_lag_seconds", "Delay of the event loop's latest wake-up.",
            lambda api: api.cluster.lag.last_s),
     Metric("loop_lag_worst_seconds", "Largest event loop delay in the last minute.",
-           lambda api: api.cluster.lag.worst_s(api.cluster.now())),
+           lambda api: api.cluster.lag.worst_s(api.cluster.clock.now())),
     Metric("journal_bytes", "Size of the journal on disk.", lambda api: api.cluster.disk.bytes),
     Metric("disagreement_seconds",
            "Time since this host's records last matched a peer's. 0 if no peer is alive.",
-           lambda api: disagreement(api.cluster)),
+           lambda api: disagreement(api.cluster, api.cluster.node, api.cluster.clock)),
     Metric("ring_keys", "Number of ring keys that this host accepts. Above 1 during a key rotation.",
            lambda api: len(api.cluster.node.sealer.keyring.keys)),
     Metric("datagrams_sent", "Gossip datagrams sent.", lambda api: api.cluster.gossip.sent, counter=True),
@@ -64,11 +64,11 @@ METRICS: tuple[Metric["ApiFeature"], ...] = (
     Metric("repairs", "Kernel objects that meshd repaired after another program changed them.",
            lambda api: {**dict.fromkeys(KINDS, 0), **api.event_log.repairs},
            ("kind",), counter=True),
-    Metric("refused", "Gossip messages rejected.", lambda api: refusals(api.cluster),
+    Metric("refused", "Gossip messages rejected.", lambda api: refusals(api.cluster.node),
            ("reason",), counter=True),
     Metric("member_failed_since_seconds",
            "Unix time at which this host first saw each failed host as failed.",
-           lambda api: failed_since(api.cluster, api.expiry), ("host",)),
+           lambda api: failed_since(api.cluster, api.cluster.clock, api.expiry), ("host",)),
     Metric("alarm", "1 for each active alarm. `meshctl doctor` explains them.",
            lambda api: {alarm.kind.code: 1 for alarm in problems(api.cluster, api.mtu_watch)}, ("kind",)),
     Metric("network_endpoints", "Number of this host's endpoints on each network.",
@@ -84,6 +84,7 @@ class ApiFeature(Feature):
 
     def __init__(self, cluster: Cluster, features: Features) -> None:
         self.cluster: Cluster = cluster
+        self.events = cluster.events
         self.event_log: EventLog = features.events.event_log
         self.expiry: Expiry = features.hosts.expiry
         self.resolver = features.dns.resolver

@@ -15,7 +15,8 @@ from meshd import __version__
 from meshd.feature import Feature
 from meshd.hosts.expiry import Expiry
 from meshd.http.exchange import Response
-from meshd.runtime.cluster import Cluster
+from meshd.node import Node
+from meshd.runtime.clock import Clock
 from meshd.runtime.tables import Tables
 from meshd.swim.members import State
 
@@ -69,21 +70,21 @@ def members_by_state(tables: Tables) -> dict[str, int]:
     return {str(state): states[state] for state in State}
 
 
-def refusals(cluster: Cluster) -> dict[str, int]:
+def refusals(node: Node) -> dict[str, int]:
     """Count the rejected gossip messages by reason."""
-    counters = cluster.node.counters
+    counters = node.counters
     return {key.removeprefix(REFUSED): counters[key] for key in counters if key.startswith(REFUSED)}
 
 
-def disagreement(cluster: Cluster) -> float:
+def disagreement(tables: Tables, node: Node, clock: Clock) -> float:
     """Return the seconds since this host's records last matched a peer's, or 0 if no peer is alive."""
-    return max(cluster.now() - cluster.node.agreed_at, 0.0) if len(cluster.alive()) > 1 else 0.0
+    return max(clock.now() - node.agreed_at, 0.0) if len(tables.alive()) > 1 else 0.0
 
 
-def failed_since(cluster: Cluster, expiry: Expiry) -> dict[str, float]:
+def failed_since(tables: Tables, clock: Clock, expiry: Expiry) -> dict[str, float]:
     """Return the Unix time at which each failed host was first seen as failed."""
-    offset = cluster.wall_ms() / 1000 - cluster.now()
-    return {cluster.host_name(host): round(offset + at, 3) for host, at in expiry.failed_since.items()}
+    offset = clock.wall_ms() / 1000 - clock.now()
+    return {tables.host_name(host): round(offset + at, 3) for host, at in expiry.failed_since.items()}
 
 
 def endpoints_here(tables: Tables) -> dict[str, int]:

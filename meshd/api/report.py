@@ -40,12 +40,12 @@ async def texts(
     here = EndpointFilter(hosts=frozenset({cluster.me}))
     documents: dict[str, object] = {
         "status": status(cluster, mtu_watch, offload, service_table, pod_enforcer),
-        "members": members(cluster),
+        "members": members(cluster, cluster.node, cluster.clock),
         "networks": all_networks(cluster),
-        "diff": await diff(cluster),
+        "diff": await diff(cluster, cluster.reconciler, cluster.kernel),
         "doctor": await doctor.examine(examiner),
         "events": cluster.events.kept(),
-        "keys": ringkeys.listed(cluster),
+        "keys": ringkeys.listed(cluster, cluster.node),
         "settings": cluster.settings,
     }
     found = {f"{name}.json": _pretty(msgspec.json.encode(value)) for name, value in documents.items()}

@@ -81,12 +81,11 @@ async def _get_status(
     return status(cluster, mtu_watch, offload, service_table, pod_enforcer)
 
 
-async def _list_events(cluster: Cluster, call: Call) -> Annotated[Response, Content(EventShape, NDJSON)]:
+async def _list_events(events: EventBus, call: Call) -> Annotated[Response, Content(EventShape, NDJSON)]:
     """List recent events, one JSON object per line."""
-    bus = cluster.events
     if not call.switch("follow"):
-        return Response(body=b"".join(map(_line, bus.kept())), content_type=NDJSON)
-    return Response(stream=_follow(bus), content_type=NDJSON)
+        return Response(body=b"".join(map(_line, events.kept())), content_type=NDJSON)
+    return Response(stream=_follow(events), content_type=NDJSON)
 
 
 def _line(event: Event) -> bytes:

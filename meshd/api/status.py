@@ -15,6 +15,7 @@ from meshd.kubernetes.health import state as network_policy
 from meshd.model import text_id
 from meshd.networks import networks
 from meshd.runtime.cluster import Cluster
+from meshd.runtime.tables import Tables
 from meshd.services.table import ServiceTable
 from meshd.swim.members import State
 
@@ -126,7 +127,7 @@ def status(
         join_refusal=join_refusal(cluster),
         version=__version__,
         loop=LoopShape(
-            round(cluster.lag.last_s * 1000, 3), round(cluster.lag.worst_s(cluster.now()) * 1000, 3)
+            round(cluster.lag.last_s * 1000, 3), round(cluster.lag.worst_s(cluster.clock.now()) * 1000, 3)
         ),
         offload=_offload(cluster, offload),
         encryption=cluster.reconciler.tunnels.by,
@@ -135,8 +136,8 @@ def status(
     )
 
 
-def _offload(cluster: Cluster, offload: Offload) -> list[OffloadShape]:
-    devices, result, detail = offload.devices, offload.outcome, offload.detail(cluster.host_name)
+def _offload(tables: Tables, offload: Offload) -> list[OffloadShape]:
+    devices, result, detail = offload.devices, offload.outcome, offload.detail(tables.host_name)
     where = {True: "card", False: "kernel"}
     return [
         OffloadShape(one.name, one.driver, where[one.computes], [*one.active], result, detail)

@@ -14,6 +14,7 @@ from meshd import shell
 from meshd.bridges import managers
 from meshd.endpoints import lan
 from meshd.errors import Conflict, NotFound
+from meshd.kernel.namespace import Namespace
 from meshd.model import ID_BYTES, Bridge, BridgePort, Item, Key, Kind, Version
 from meshd.plan import names
 from meshd.plan.changes.ops import DelLink, PutLink
@@ -22,6 +23,10 @@ from meshd.plan.host import managers as advice
 from meshd.plan.host.bridges import Nic
 from meshd.plan.host.managers import Owner
 from meshd.runtime.cluster import Cluster
+from meshd.runtime.events import EventBus
+from meshd.runtime.reconcile import Reconciler
+from meshd.runtime.tables import Tables
+from meshd.runtime.writer import RecordWriter
 
 log = structlog.get_logger("meshd.bridges")
 
@@ -59,9 +64,9 @@ async def look(cluster: Cluster, name: str) -> Nic:
     return await cluster.reconciler.in_kernel_thread(cluster.kernel.bridging.card, name)
 
 
-async def brief(cluster: Cluster, name: str) -> Nic:
+async def brief(reconciler: Reconciler, kernel: Namespace, name: str) -> Nic:
     """Read a device's basic state, at a cost independent of the number of devices. Raises KernelError."""
-    return await cluster.reconciler.in_kernel_thread(cluster.kernel.bridging.brief, name)
+    return await reconciler.in_kernel_thread(kernel.bridging.brief, name)
 
 
 async def create(cluster: Cluster, request: BridgeRequest) -> tuple[BridgeState, bool]:
@@ -90,23 +95,23 @@ async def create(cluster: Cluster, request: BridgeRequest) -> tuple[BridgeState,
                 "network create --parent can use the bridge as it is",
             )
         bridge_id = cluster.entropy(ID_BYTES)
-        bridge = Bridge(request.name, names.lan_bridge_mac(bridge_id), cluster.wall_ms())
+        bridge = Bridge(request.name, names.lan_bridge_mac(bridge_id), cluster.clock.wall_ms())
         await save(cluster, bridge_id, bridge)
         await cluster.reconciler.settled()
         for op, error in cluster.reconciler.failures().items():
             if isinstance(op, PutLink) and op.link.name == request.name:
-                await forget(cluster, bridge_id)
+                await forget(cluster.writer, bridge_id)
                 raise error
         log.info("bridge created", bridge=request.name)
         return await found(cluster, bridge_id), True
 
 
-def unrecorded(cluster: Cluster, card: Nic) -> bytes | None:
+def unrecorded(tables: Tables, card: Nic) -> bytes | None:
     """Return the id of the LAN bridge ``card`` if this cluster created it but lost its record, else None."""
     if not names.is_lan_bridge(card.alias):
         return None
-    bridge_id = names.alias_network(card.alias, cluster.mark)
-    return None if bridge_id in cluster.bridges else bridge_id
+    bridge_id = names.alias_network(card.alias, tables.mark)
+    return None if bridge_id in tables.bridges else bridge_id
 
 
 async def _take_back(cluster: Cluster, bridge_id: bytes, card: Nic) -> BridgeState:
@@ -115,13 +120,13 @@ async def _take_back(cluster: Cluster, bridge_id: bytes, card: Nic) -> BridgeSta
     The NIC that shares the bridge's MAC is recorded as its port. If that NIC is later removed from the
     bridge, all of the bridge's addresses and routes move to the NIC.
     """
-    ports = [await brief(cluster, name) for name in card.ports]
+    ports = [await brief(cluster.reconciler, cluster.kernel, name) for name in card.ports]
     kept = tuple(
         BridgePort(port.name, port.mac, cluster.boot_id, port.index, card.index, moved_ms=boottime_ms())
         for port in ports
         if port.mac == card.mac
     )
-    await save(cluster, bridge_id, Bridge(card.name, card.mac, cluster.wall_ms(), kept))
+    await save(cluster, bridge_id, Bridge(card.name, card.mac, cluster.clock.wall_ms(), kept))
     await cluster.reconciler.settled()
     log.info("existing bridge adopted", bridge=card.name, ports=[port.name for port in kept])
     return await found(cluster, bridge_id)
@@ -132,10 +137,10 @@ async def owner_of(card: Nic) -> Owner | None:
     return await trio.to_thread.run_sync(managers.owner, card)
 
 
-def taken(cluster: Cluster, card: Nic, owner: Owner | None) -> Conflict:
+def taken(tables: Tables, card: Nic, owner: Owner | None) -> Conflict:
     """Return the error for a requested bridge name that the device ``card`` already has, naming its owner."""
     what = "a bridge" if card.kind == "bridge" else f"a {card.kind} device" if card.kind else "a NIC"
-    if unrecorded(cluster, card) is not None:
+    if unrecorded(tables, card) is not None:
         return Conflict(
             f"{card.name} is a bridge that meshd created but no longer has a record of; it was left alone",
             f"{shell.meshctl('bridge', 'create', card.name)} adopts it again, "
@@ -180,7 +185,7 @@ async def remove(cluster: Cluster, name: str) -> None:
         if not card.missing and (upper := await cluster.reconciler.in_kernel_thread(dependent, card.index)):
             what = f"bridge {name} is the parent of {upper}; nothing was changed"
             raise Conflict(what, "remove that device first: it would be deleted with the bridge")
-        await forget(cluster, bridge_id)
+        await forget(cluster.writer, bridge_id)
         await cluster.reconciler.settled()
         for op, error in cluster.reconciler.failures().items():
             if isinstance(op, DelLink) and op.key == name:
@@ -207,12 +212,12 @@ async def save(cluster: Cluster, bridge_id: bytes, bridge: Bridge) -> None:
     """Commit a bridge's record. Raises Unavailable, with nothing changed."""
     before = cluster.store.get(Kind.LOCAL_BRIDGE, bridge_id)
     counter = before.version.counter + 1 if before is not None else 0
-    await cluster.commit([Item(Kind.LOCAL_BRIDGE, bridge_id, Version(0, counter, cluster.me), bridge)])
+    await cluster.writer.commit([Item(Kind.LOCAL_BRIDGE, bridge_id, Version(0, counter, cluster.me), bridge)])
 
 
-async def forget(cluster: Cluster, bridge_id: bytes) -> None:
+async def forget(writer: RecordWriter, bridge_id: bytes) -> None:
     """Delete a bridge's record. Raises Unavailable, with nothing changed."""
-    await cluster.commit([], [Key(Kind.LOCAL_BRIDGE, bridge_id)])
+    await writer.commit([], [Key(Kind.LOCAL_BRIDGE, bridge_id)])
 
 
 def port_state(found_: BridgeState, port: BridgePort) -> tuple[str, float | None]:
@@ -224,12 +229,12 @@ def port_state(found_: BridgeState, port: BridgePort) -> tuple[str, float | None
     return "unconfirmed", max(0.0, (port.deadline_ms - boottime_ms()) / 1000)
 
 
-def publish(kind: str, cluster: Cluster, **fields: object) -> None:
+def publish(kind: str, events: EventBus, **fields: object) -> None:
     """Log and publish an event about a bridge port."""
     # Confirming or removing a port is the operator's own doing, so it is not logged as a warning.
     settled = kind in ("bridge-port-confirmed", "bridge-port-removed")
     (log.info if settled else log.warning)(kind.replace("-", " "), **fields)
-    cluster.events.publish(kind, **fields)
+    events.publish(kind, **fields)
 
 
 def boottime_ms() -> int:

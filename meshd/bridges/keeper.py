@@ -15,10 +15,13 @@ from meshd.bridges import ports
 from meshd.bridges.bridges import boottime_ms, brief, publish, save
 from meshd.config import RECONCILE_S
 from meshd.errors import MeshdError
+from meshd.kernel.namespace import Namespace
 from meshd.model import Bridge, BridgePort
 from meshd.plan.host.bridges import Nic
 from meshd.plan.objects import Finding
 from meshd.runtime.cluster import Cluster
+from meshd.runtime.reconcile import Reconciler
+from meshd.runtime.tables import Tables
 
 log = structlog.get_logger("meshd.bridges")
 
@@ -70,7 +73,10 @@ class PortKeeper:
             port = next((port for port in bridge.ports if port.name == name), None) if bridge else None
             if bridge is None or port is None:
                 return
-            card, device = await brief(cluster, name), await brief(cluster, bridge.name)
+            card, device = (
+                await brief(cluster.reconciler, cluster.kernel, name),
+                await brief(cluster.reconciler, cluster.kernel, bridge.name),
+            )
             out = card.master != bridge.name
             if port.deadline_ms and not card.missing and (out or device.missing):
                 await ports.go_back(cluster, bridge_id, port, "it is no longer a port of the bridge")
@@ -79,7 +85,7 @@ class PortKeeper:
                 cluster.alarms.report(_alarm(bridge, name, card))
             if card.missing or device.missing or (out and card.master):
                 return
-            had = await ports.device_configuration(cluster, card.index)
+            had = await ports.device_configuration(cluster.reconciler, cluster.kernel, card.index)
             if not out and not had.count:
                 cluster.alarms.clear(ports.port_alarm(name))
                 return
@@ -107,8 +113,8 @@ class PortKeeper:
             port, boot_id=cluster.boot_id, index=card.index, bridge_index=device.index
         )
         if not same_boot:
-            had = await ports.device_configuration(cluster, card.index)
-            before = await ports.device_configuration(cluster, device.index)
+            had = await ports.device_configuration(cluster.reconciler, cluster.kernel, card.index)
+            before = await ports.device_configuration(cluster.reconciler, cluster.kernel, device.index)
             joined = msgspec.structs.replace(
                 joined, configuration=had.packed, before=before.packed, moved_ms=now
             )
@@ -119,7 +125,7 @@ class PortKeeper:
             if changed != bridge:
                 await save(cluster, bridge_id, changed)
         cluster.alarms.clear(ports.port_alarm(port.name))
-        publish("bridge-port-repaired", cluster, bridge=bridge.name, port=port.name)
+        publish("bridge-port-repaired", cluster.events, bridge=bridge.name, port=port.name)
 
 
 def wrong(bridge: Bridge, card: Nic) -> str:
@@ -144,12 +150,12 @@ def _alarm(bridge: Bridge, name: str, card: Nic) -> Alarm:
     return ports.port_alarm(name)(wrong(bridge, card), hint, remedy=remedy)
 
 
-async def findings(cluster: Cluster) -> list[Finding]:
+async def findings(tables: Tables, reconciler: Reconciler, kernel: Namespace) -> list[Finding]:
     """List the NICs that are missing from their LAN bridges, for ``meshctl diff``. Raises KernelError."""
     found = []
-    for bridge in [*cluster.bridges.values()]:
+    for bridge in [*tables.bridges.values()]:
         for port in bridge.ports:
-            why = wrong(bridge, await brief(cluster, port.name))
+            why = wrong(bridge, await brief(reconciler, kernel, port.name))
             if why:
                 found.append(Finding("port", f"dev {port.name} master {bridge.name}", why))
     return found

@@ -19,12 +19,15 @@ from meshd.alarms import Alarm, AlarmKind
 from meshd.bridges.bridges import BridgeState, boottime_ms, find, found, look, owner_of, publish, save, taken
 from meshd.endpoints import lan
 from meshd.errors import BadRequest, Conflict, KernelError, MeshdError, NotFound, Unavailable
+from meshd.kernel.namespace import Namespace
 from meshd.model import Bridge, BridgePort, text_mac
 from meshd.plan import names
 from meshd.plan.host import bridges as rules
 from meshd.plan.host import managers as advice
 from meshd.plan.host.bridges import Move, Nic
 from meshd.runtime.cluster import Cluster
+from meshd.runtime.events import EventBus
+from meshd.runtime.reconcile import Reconciler
 from meshd.runtime.tables import Tables
 
 CONFIRM_S = 60.0
@@ -109,8 +112,10 @@ async def add(cluster: Cluster, request: PortRequest) -> AddedPort:
         await _check_may_join(cluster, card, device)
         owner = await _managed(card, device)
         told = [advice.at_boot(owner, device.name, card.name)] if owner is not None else []
-        port = await _port(cluster, card, device, request.confirm_within_s)
-        had = await device_configuration(cluster, card.index)
+        port = await _port(
+            cluster, cluster.reconciler, cluster.kernel, card, device, request.confirm_within_s
+        )
+        had = await device_configuration(cluster.reconciler, cluster.kernel, card.index)
         told += warnings(bridge, card.name, had, follows=owner is not None and owner.dhcp)
         joined = msgspec.structs.replace(
             bridge, mac=bridge.mac if bridge.ports else card.mac, ports=(*bridge.ports, port)
@@ -122,10 +127,12 @@ async def add(cluster: Cluster, request: PortRequest) -> AddedPort:
             except BaseException:
                 await save(cluster, bridge_id, bridge)
                 raise
-        cluster.background(expire, cluster, bridge_id, port)
+        cluster.tasks.background(expire, cluster, bridge_id, port)
         cluster.alarms.report(_waits(bridge.name, port))
         within_s = request.confirm_within_s
-        publish("bridge-port-added", cluster, bridge=bridge.name, port=port.name, confirm_within_s=within_s)
+        publish(
+            "bridge-port-added", cluster.events, bridge=bridge.name, port=port.name, confirm_within_s=within_s
+        )
         return AddedPort(await found(cluster, bridge_id), tuple(told))
 
 
@@ -197,18 +204,22 @@ async def _managed(card: Nic, device: Nic) -> advice.Owner | None:
     return owner
 
 
-async def device_configuration(cluster: Cluster, index: int) -> rules.DeviceConfiguration:
+async def device_configuration(
+    reconciler: Reconciler, kernel: Namespace, index: int
+) -> rules.DeviceConfiguration:
     """Read a device's configuration, such as its addresses and routes. Raises KernelError."""
-    return await cluster.reconciler.in_kernel_thread(cluster.kernel.bridging.device_configuration, index)
+    return await reconciler.in_kernel_thread(kernel.bridging.device_configuration, index)
 
 
-async def _port(cluster: Cluster, card: Nic, device: Nic, confirm_within_s: float) -> BridgePort:
+async def _port(
+    tables: Tables, reconciler: Reconciler, kernel: Namespace, card: Nic, device: Nic, confirm_within_s: float
+) -> BridgePort:
     """Build a new bridge port's record, including the current configuration of the NIC and the bridge.
 
     Raises Conflict if the NIC's configuration cannot be moved.
     """
-    had = await device_configuration(cluster, card.index)
-    before = await device_configuration(cluster, device.index)
+    had = await device_configuration(reconciler, kernel, card.index)
+    before = await device_configuration(reconciler, kernel, device.index)
     if not had.fits:
         raise Conflict(
             f"{card.name} has {had.count} addresses and routes, too many to move in one step; "
@@ -224,7 +235,7 @@ async def _port(cluster: Cluster, card: Nic, device: Nic, confirm_within_s: floa
         )
     now = boottime_ms()
     return BridgePort(
-        card.name, card.mac, cluster.boot_id, card.index, device.index,
+        card.name, card.mac, tables.boot_id, card.index, device.index,
         deadline_ms=now + round(confirm_within_s * 1000), moved_ms=now, configuration=had.packed,
         before=before.packed,
     )  # fmt: skip
@@ -295,7 +306,7 @@ async def confirm(cluster: Cluster) -> BridgeState:
     async with cluster.locks.bridging:
         waiting = pending(cluster)
         if waiting is None:
-            return await found(cluster, _confirmed_last(cluster))
+            return await found(cluster, _confirmed_last(cluster, cluster.events))
         if waiting.left_s <= 0:
             raise Conflict(
                 f"too late: {waiting.port.name} is already being removed from {waiting.bridge.name}"
@@ -303,20 +314,20 @@ async def confirm(cluster: Cluster) -> BridgeState:
         kept = msgspec.structs.replace(waiting.port, deadline_ms=0)
         await save(cluster, waiting.id, with_port(waiting.bridge, kept))
         cluster.alarms.clear(WAITS)
-        publish("bridge-port-confirmed", cluster, bridge=waiting.bridge.name, port=kept.name)
+        publish("bridge-port-confirmed", cluster.events, bridge=waiting.bridge.name, port=kept.name)
         return await found(cluster, waiting.id)
 
 
-def _confirmed_last(cluster: Cluster) -> bytes:
+def _confirmed_last(tables: Tables, events: EventBus) -> bytes:
     """Return the id of the bridge whose port was confirmed last.
 
     Raises Conflict if there is none, or if a port has been rolled back since.
     """
     moved = [
-        (port.moved_ms, bridge_id) for bridge_id, bridge in cluster.bridges.items() for port in bridge.ports
+        (port.moved_ms, bridge_id) for bridge_id, bridge in tables.bridges.items() for port in bridge.ports
     ]
     decided = ("bridge-port-confirmed", "bridge-port-reverted")
-    last = next((e for e in reversed(cluster.events.kept()) if e["kind"] in decided), None)
+    last = next((e for e in reversed(events.kept()) if e["kind"] in decided), None)
     if last is not None and last["kind"] == "bridge-port-reverted":
         what = f"{last['port']} was removed from {last['bridge']}: {last['why']}"
         raise Conflict(
@@ -357,7 +368,7 @@ async def remove(cluster: Cluster, name: str, interface: str) -> None:
         refused = await _take_out(cluster, bridge_id, port, strict=not port.deadline_ms)
         if refused:
             raise refused[0]
-        publish("bridge-port-removed", cluster, bridge=bridge.name, port=interface)
+        publish("bridge-port-removed", cluster.events, bridge=bridge.name, port=interface)
 
 
 async def _take_out(
@@ -426,7 +437,13 @@ async def go_back(cluster: Cluster, bridge_id: bytes, port: BridgePort, why: str
         cluster.alarms.report(ALARM(summary, hint, remedy="systemctl restart meshd"))
     else:
         cluster.alarms.clear(ALARM)
-    publish("bridge-port-reverted", cluster, bridge=cluster.bridges[bridge_id].name, port=port.name, why=why)
+    publish(
+        "bridge-port-reverted",
+        cluster.events,
+        bridge=cluster.bridges[bridge_id].name,
+        port=port.name,
+        why=why,
+    )
 
 
 async def recover(cluster: Cluster) -> None:
@@ -444,7 +461,7 @@ async def recover(cluster: Cluster) -> None:
         why = "the host was restarted before the change was confirmed"
     elif waiting.left_s > 0 and card.master == waiting.bridge.name:
         cluster.alarms.report(_waits(waiting.bridge.name, port))
-        cluster.background(expire, cluster, waiting.id, port)
+        cluster.tasks.background(expire, cluster, waiting.id, port)
         return
     elif waiting.left_s <= 0:
         why = "it was not confirmed in time"
@@ -453,7 +470,7 @@ async def recover(cluster: Cluster) -> None:
     try:
         await go_back(cluster, waiting.id, port, why)
     except MeshdError:
-        cluster.background(revert, cluster, waiting.id, port, why)
+        cluster.tasks.background(revert, cluster, waiting.id, port, why)
 
 
 async def stop(cluster: Cluster) -> None:

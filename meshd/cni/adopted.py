@@ -13,34 +13,40 @@ from meshd.endpoints.adoption import Adoption
 from meshd.endpoints.records import following
 from meshd.errors import MeshdError
 from meshd.kernel.devices import inside
+from meshd.kernel.namespace import Namespace
 from meshd.model import EndpointId, Kind
 from meshd.networks import networks
 from meshd.plan.recovered import is_recovered
-from meshd.runtime.cluster import Cluster
+from meshd.runtime.locks import Locks
+from meshd.runtime.reconcile import Reconciler
+from meshd.runtime.tables import Tables
+from meshd.runtime.writer import RecordWriter
 
 
-def unclaimed(cluster: Cluster, config: Config) -> list[EndpointId]:
+def unclaimed(tables: Tables, locks: Locks, config: Config) -> list[EndpointId]:
     """List the adopted endpoints that may be on the network named in ``config``.
 
     An adopted endpoint's record was rebuilt from the kernel, and no container runtime has claimed it yet.
     """
-    endpoints, attachments = cluster.endpoints, cluster.attachments
+    endpoints, attachments = tables.endpoints, tables.attachments
     adopted = [
         id_
         # This set includes every adopted endpoint, and is faster to scan than all endpoints.
-        for id_ in cluster.locks.left
+        for id_ in locks.left
         if id_ in endpoints and id_ in attachments and is_recovered(attachments[id_])
     ]
     if not adopted:
         return []
     try:
-        meant = {networks.resolve(cluster, config.network).id}
+        meant = {networks.resolve(tables, config.network).id}
     except MeshdError:
-        meant = {*networks.nameless(cluster)}
+        meant = {*networks.nameless(tables)}
     return [id_ for id_ in adopted if endpoints[id_].network in meant]
 
 
-async def in_use_since_start(cluster: Cluster, adoption: Adoption) -> set[EndpointId]:
+async def in_use_since_start(
+    tables: Tables, reconciler: Reconciler, kernel: Namespace, adoption: Adoption
+) -> set[EndpointId]:
     """Return the endpoints whose records were loaded at start and whose containers are still running.
 
     CNI's GC may have to keep these endpoints, even if the runtime does not list them. A record restored from
@@ -48,13 +54,15 @@ async def in_use_since_start(cluster: Cluster, adoption: Adoption) -> set[Endpoi
     container requested the same address, and so got the same device name. Raises KernelError.
     """
     inherited = adoption.inherited
-    same = {id_: at for id_, at in cluster.attachments.items() if inherited.get(id_) == at}
+    same = {id_: at for id_, at in tables.attachments.items() if inherited.get(id_) == at}
     ends = {at.host_if: at.parent_index for at in same.values()}
-    ended = await cluster.reconciler.in_kernel_thread(cluster.kernel.ended, ends)
+    ended = await reconciler.in_kernel_thread(kernel.ended, ends)
     return {id_ for id_, at in same.items() if at.host_if not in ended}
 
 
-async def claim(cluster: Cluster, call: CniCall, config: Config, owner: str, path: str) -> None:
+async def claim(
+    tables: Tables, writer: RecordWriter, locks: Locks, call: CniCall, config: Config, owner: str, path: str
+) -> None:
     """If the container's interface belongs to an adopted endpoint, record ``owner`` as its owner.
 
     An adopted endpoint's record was rebuilt from the kernel, so it lacks the runtime's container id. ``path``
@@ -62,11 +70,11 @@ async def claim(cluster: Cluster, call: CniCall, config: Config, owner: str, pat
     """
     seen = inside.seen(call.link, call.addresses, call.routes)
     ips = {ip for ip, _ in seen.addresses}
-    for id_ in unclaimed(cluster, config):
-        endpoint, item = cluster.endpoints[id_], cluster.store.get(Kind.ATTACHMENT, id_)
+    for id_ in unclaimed(tables, locks, config):
+        endpoint, item = tables.endpoints[id_], tables.store.get(Kind.ATTACHMENT, id_)
         if item is not None and endpoint.mac == seen.mac and not ips.isdisjoint(endpoint.ips):
             claimed = msgspec.structs.replace(
-                cluster.attachments[id_], owner=owner, netns_cookie=call.cookie, netns_path=path
+                tables.attachments[id_], owner=owner, netns_cookie=call.cookie, netns_path=path
             )
-            await cluster.commit([following(cluster, item, claimed)])
+            await writer.commit([following(tables, writer, item, claimed)])
             return

@@ -9,7 +9,8 @@ from pathlib import Path
 import msgspec
 import trio
 
-from meshd.runtime.cluster import Cluster
+from meshd.runtime.reconcile import Reconciler
+from meshd.runtime.tasks import Tasks
 
 CONF_DIRS = ("/etc/cni/net.d", "/opt/cni/config")  # the defaults of most runtimes, and of Nomad
 CHAIN_S = 3.0  # how long the following plugins may take
@@ -24,7 +25,7 @@ class _List(msgspec.Struct, frozen=True):
     plugins: tuple[_Plugin, ...] = ()
 
 
-async def make_room(cluster: Cluster, configuration: str, port: str) -> None:
+async def make_room(reconciler: Reconciler, tasks: Tasks, configuration: str, port: str) -> None:
     """Keep the barrier off a new bridge port for a moment, if the ``bandwidth`` plugin may run next."""
 
     async def resume() -> None:
@@ -32,13 +33,13 @@ async def make_room(cluster: Cluster, configuration: str, port: str) -> None:
             await trio.sleep(CHAIN_S)
         finally:
             with trio.CancelScope(shield=True):
-                await cluster.reconciler.spare(port, False)
+                await reconciler.spare(port, False)
 
-    if cluster.reconciler.has_barrier and await trio.to_thread.run_sync(may_limit, configuration):
+    if reconciler.has_barrier and await trio.to_thread.run_sync(may_limit, configuration):
         try:
-            await cluster.reconciler.spare(port, True)
+            await reconciler.spare(port, True)
         finally:
-            cluster.background(resume)
+            tasks.background(resume)
 
 
 def may_limit(configuration: str) -> bool:

@@ -24,6 +24,7 @@ from meshd.cni.keptlabels import KeptLabels
 from meshd.cni.records import CniCall
 from meshd.cni.requester import requester
 from meshd.cni.result import Configured, Interface, previous, result, says
+from meshd.config import Settings
 from meshd.dns.server import Resolver
 from meshd.endpoints import inherited, publish
 from meshd.endpoints.attach import attach, clear_strays
@@ -35,11 +36,15 @@ from meshd.endpoints.views import EndpointView
 from meshd.errors import BadRequest, Conflict, KernelError, MeshdError, NotFound, StateError, Unavailable
 from meshd.http.exchange import Request, Response, audit
 from meshd.kernel.devices import inside
+from meshd.kernel.namespace import Namespace
 from meshd.model import Attachment, EndpointId, Network, text_id, text_ip, text_mac
 from meshd.networks import networks
 from meshd.plan.source_routing import Way
 from meshd.runtime.cluster import Cluster
+from meshd.runtime.locks import Locks
+from meshd.runtime.reconcile import Reconciler
 from meshd.runtime.tables import Tables
+from meshd.runtime.writer import RecordWriter
 from meshd.state import labels, pods
 from meshd.state.networks.kubernetes import is_kubernetes
 from meshd.state.networks.lan import LAN_DRIVERS, shares_parents_mac
@@ -181,12 +186,12 @@ def find(tables: Tables, owner: Owner) -> EndpointId | None:
     return next(iter(tables.attachments.owned(str(owner))), None)
 
 
-def _siblings(cluster: Cluster, owner: Owner, cookie: int) -> list[EndpointId]:
+def _siblings(tables: Tables, owner: Owner, cookie: int) -> list[EndpointId]:
     """Return the container's other CNI endpoints in the network namespace with this ``cookie``."""
     return [
         id_
-        for id_ in cluster.attachments.within(cluster.boot_id, cookie)
-        if (name := cluster.attachments[id_].owner) != str(owner)
+        for id_ in tables.attachments.within(tables.boot_id, cookie)
+        if (name := tables.attachments[id_].owner) != str(owner)
         and name.split("/")[::2] == ["cni", owner.container]
     ]
 
@@ -201,7 +206,9 @@ def _netns_path(call: CniCall) -> str:
     return path[:NETNS_PATH_MAX] if path.startswith("/") else ""
 
 
-async def _find_or_claim(cluster: Cluster, call: CniCall, config: Config) -> EndpointId | None:
+async def _find_or_claim(
+    tables: Tables, writer: RecordWriter, locks: Locks, call: CniCall, config: Config
+) -> EndpointId | None:
     """Return the endpoint that a CNI call refers to, or None.
 
     If the endpoint's record was rebuilt after state loss, it lacks the container id. The endpoint is then
@@ -209,9 +216,9 @@ async def _find_or_claim(cluster: Cluster, call: CniCall, config: Config) -> End
     (disk).
     """
     owner = owner_of(call, config)
-    if call.link and find(cluster, owner) is None:
-        await adopted.claim(cluster, call, config, str(owner), _netns_path(call))
-    return find(cluster, owner)
+    if call.link and find(tables, owner) is None:
+        await adopted.claim(tables, writer, locks, call, config, str(owner), _netns_path(call))
+    return find(tables, owner)
 
 
 # --- ADD ------------------------------------------------------------------------------------------------
@@ -222,11 +229,13 @@ async def _add(ctx: CniContext, call: CniCall, config: Config) -> bytes:
     asked = parse.wish(config, parse.arguments(call.environment), owner.ifname, netns, owner.container)
     previous(config)
     if asked.netavark is not None:
-        asked = await _with_kept_labels(cluster, owner, asked)
+        asked = await _with_kept_labels(cluster.settings, owner, asked)
     seen = inside.seen(call.link, call.addresses, call.routes)
     await inherited.refresh(cluster, [*cluster.attachments.owned(str(owner))])
     there = find(cluster, owner)
-    if there is not None and not await _is_here(cluster, there, seen, call.cookie):
+    if there is not None and not await _is_here(
+        cluster, cluster.reconciler, cluster.kernel, there, seen, call.cookie
+    ):
         # The existing endpoint is unusable: the container has a new namespace, or an earlier ADD was
         # interrupted before it moved the interface into the container.
         await detach(ctx.endpoint_ctx, there)
@@ -234,7 +243,7 @@ async def _add(ctx: CniContext, call: CniCall, config: Config) -> bytes:
     if there is None and seen.ifindex:
         async with cluster.locks.place((call.cookie, owner.ifname)):  # wait for a detach in progress
             if call.pid:
-                await clear_strays(cluster, call.pid, owner.ifname)
+                await clear_strays(cluster, cluster.reconciler, cluster.kernel, call.pid, owner.ifname)
         if call.turn == 1:
             return records.recheck()
         what = f"CNI_IFNAME: the container has an interface {owner.ifname} already"
@@ -276,7 +285,7 @@ async def _add(ctx: CniContext, call: CniCall, config: Config) -> bytes:
         former_ways = EndpointView(cluster, ctx.resolver).attached(found).plumb.ways if siblings else []
         await ports.take_over(cluster, found.id, siblings, requested)
         if asked.netavark is None:
-            await chain.make_room(cluster, config.name, found.attachment.host_if)
+            await chain.make_room(cluster.reconciler, cluster.tasks, config.name, found.attachment.host_if)
         steps, given = _plumbing(cluster, ctx.resolver, call, found, seen, asked, former_ways)
         return records.done(result(config, given), steps, created=found.created, warnings=warnings)
     except BaseException:
@@ -286,13 +295,13 @@ async def _add(ctx: CniContext, call: CniCall, config: Config) -> bytes:
         raise
 
 
-def _kept_labels(cluster: Cluster, owner: Owner) -> KeptLabels:
-    return KeptLabels(cluster.settings.host.state_dir, owner.container, owner.network)
+def _kept_labels(settings: Settings, owner: Owner) -> KeptLabels:
+    return KeptLabels(settings.host.state_dir, owner.container, owner.network)
 
 
-async def _with_kept_labels(cluster: Cluster, owner: Owner, asked: AddRequest) -> AddRequest:
+async def _with_kept_labels(settings: Settings, owner: Owner, asked: AddRequest) -> AddRequest:
     """Save a podman container's labels, or restore those that podman has dropped. Raises CniRefusal."""
-    kept = _kept_labels(cluster, owner)
+    kept = _kept_labels(settings, owner)
     try:
         if asked.request.labels:
             await trio.to_thread.run_sync(kept.save, asked.request.labels)
@@ -319,14 +328,21 @@ def _check_network(network: Network, asked: AddRequest) -> None:
         raise CniRefusal(Code.INVALID, what, "use a network that was created with --ipv6")
 
 
-async def _is_here(cluster: Cluster, id_: EndpointId, seen: inside.ContainerState, cookie: int) -> bool:
+async def _is_here(
+    tables: Tables,
+    reconciler: Reconciler,
+    kernel: Namespace,
+    id_: EndpointId,
+    seen: inside.ContainerState,
+    cookie: int,
+) -> bool:
     """Return whether an endpoint's interface is in the namespace ``cookie``, or waits to be moved there."""
-    endpoint, attachment = cluster.endpoints.get(id_), cluster.attachments[id_]
-    if endpoint is None or (attachment.netns_cookie, attachment.boot_id) != (cookie, cluster.boot_id):
+    endpoint, attachment = tables.endpoints.get(id_), tables.attachments[id_]
+    if endpoint is None or (attachment.netns_cookie, attachment.boot_id) != (cookie, tables.boot_id):
         return False
     if seen.ifindex:
         return seen.mac == endpoint.mac
-    return bool(await cluster.reconciler.in_kernel_thread(cluster.kernel.links_exist, [attachment.peer_if]))
+    return bool(await reconciler.in_kernel_thread(kernel.links_exist, [attachment.peer_if]))
 
 
 def _default_metric(found: Attached, asked: AddRequest) -> tuple[int | None, bool]:
@@ -403,10 +419,10 @@ def _plumbing(
 # --- DEL, GC --------------------------------------------------------------------------------------------
 async def _delete(ctx: CniContext, call: CniCall, config: Config) -> bytes:
     cluster = ctx.cluster
-    id_ = await _find_or_claim(cluster, call, config)
+    id_ = await _find_or_claim(cluster, cluster.writer, cluster.locks, call, config)
     if NETAVARK in config.raw and id_ and (endpoint := cluster.endpoints.get(id_)) and endpoint.labels:
         # An earlier version may have attached the container, or the file may have been displaced since.
-        kept = _kept_labels(cluster, owner_of(call, config))
+        kept = _kept_labels(cluster.settings, owner_of(call, config))
         with contextlib.suppress(StateError):
             await trio.to_thread.run_sync(kept.refresh, labels.to_mapping(endpoint.labels))
         id_ = find(cluster, owner_of(call, config))
@@ -416,7 +432,7 @@ async def _delete(ctx: CniContext, call: CniCall, config: Config) -> bytes:
             cookie = cluster.attachments[id_].netns_cookie
             await ports.transfer(cluster, id_, _siblings(cluster, owner_of(call, config), cookie))
         await detach_ahead(ctx.endpoint_ctx, id_)
-    elif call.turn == 1 and adopted.unclaimed(cluster, config):
+    elif call.turn == 1 and adopted.unclaimed(cluster, cluster.locks, config):
         return records.recheck()
     return records.done()
 
@@ -433,7 +449,13 @@ async def _collect(ctx: CniContext, _call: CniCall, config: Config) -> bytes:
     # If the runtime lists containers that this host has no record of, the records may have been restored from
     # a backup. An endpoint that looks stale may then serve a newer container.
     unknown = kept - _of_config(cluster, config).keys()
-    spared = await adopted.in_use_since_start(cluster, ctx.endpoint_ctx.adoption) if unknown else set()
+    spared = (
+        await adopted.in_use_since_start(
+            cluster, cluster.reconciler, cluster.kernel, ctx.endpoint_ctx.adoption
+        )
+        if unknown
+        else set()
+    )
     # Call _of_config again, because endpoints may have changed while the kernel was being queried.
     stale = [id_ for of, id_ in _of_config(cluster, config).items() if of not in kept and id_ not in spared]
     try:
@@ -451,7 +473,7 @@ async def _check(ctx: CniContext, call: CniCall, config: Config) -> bytes:
     cluster = ctx.cluster
     owner = owner_of(call, config)
     await cluster.reconciler.settled()
-    id_ = await _find_or_claim(cluster, call, config)
+    id_ = await _find_or_claim(cluster, cluster.writer, cluster.locks, call, config)
     if id_ is None or id_ not in cluster.endpoints:
         place = owner.container, owner.ifname
         other = next((one.network for one in owned(cluster) if (one.container, one.ifname) == place), None)
@@ -466,7 +488,7 @@ async def _check(ctx: CniContext, call: CniCall, config: Config) -> bytes:
         exists = await cluster.reconciler.in_kernel_thread(cluster.kernel.links_exist, [attachment.host_if])
         wrong += [] if exists else [f"the host-side interface {attachment.host_if} is gone"]
     network = networks.resolve(cluster, text_id(cluster.endpoints[id_].network))
-    wrong += [error.what for _, error in refusals(cluster, network, attachment)]
+    wrong += [error.what for _, error in refusals(cluster.reconciler, network, attachment)]
     if wrong:
         raise CniRefusal(Code.DIFFERENT, "; ".join(wrong), "reattach the container")
     return records.done()
@@ -525,7 +547,7 @@ async def _status(ctx: CniContext, _call: CniCall, config: Config) -> bytes:
         raise CniRefusal(Code.UNAVAILABLE, error.what, error.hint) from None
     if cluster.reconciler.failures():
         await cluster.reconciler.settled()
-    for _, refused in refusals(cluster, network, ANY_ENDPOINT):
+    for _, refused in refusals(cluster.reconciler, network, ANY_ENDPOINT):
         what = f"the kernel refused a change: {refused.what}"
         raise CniRefusal(Code.LIMITED, what, "meshctl diff lists what is missing")
     return records.done()

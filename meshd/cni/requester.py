@@ -10,11 +10,11 @@ from meshd.cni.names import fitted
 from meshd.endpoints.request import Requester
 from meshd.model import ContainerRef
 from meshd.networks import networks
-from meshd.runtime.cluster import Cluster
+from meshd.runtime.tables import Tables
 
 
 def requester(
-    cluster: Cluster,
+    tables: Tables,
     former_addresses: FormerAddresses,
     asked: AddRequest,
     args: Mapping[str, str],
@@ -34,6 +34,6 @@ def requester(
         name=(request.name or "") if is_podman else "",
         automatic=not request.ips,
     )
-    network = networks.resolve(cluster, request.network)
+    network = networks.resolve(tables, request.network)
     formers = former_addresses.of(network.id, container, request.ifname)
     return Requester(msgspec.structs.replace(container, restartable=is_podman and bool(formers)), formers)

@@ -12,7 +12,7 @@ from meshd.diagnose.path import examine
 from meshd.diagnose.targets import Trace, barred, end_of, unless_unheard
 from meshd.model import EndpointId, Service
 from meshd.plan import portranges
-from meshd.runtime.cluster import Cluster
+from meshd.runtime.tables import Tables
 from meshd.services import labelspec
 from meshd.state import labels
 from meshd.state.names import names_of
@@ -47,21 +47,21 @@ async def first_fault(
     return best(found)
 
 
-def full_name(cluster: Cluster, service: Service) -> str:
+def full_name(tables: Tables, service: Service) -> str:
     """Return the name by which commands select a service."""
-    return f"{cluster.networks.shown(service.network)}/{service.name}"
+    return f"{tables.networks.shown(service.network)}/{service.name}"
 
 
-def missing(cluster: Cluster, service: Service, symptom: str) -> Fault:
+def missing(tables: Tables, service: Service, symptom: str) -> Fault:
     """Report that a service selects no endpoint, and name one that it misses only by a typing error."""
-    network = cluster.networks.shown(service.network)
+    network = tables.networks.shown(service.network)
     wanted = f"the labels {','.join(service.selector)}" if service.selector else "its name or alias"
     by_label = bool(service.label) and not service.selector
     wanted = f"a label {labelspec.LABEL} that declares {service.name}" if by_label else wanted
     what = f"{symptom}: no endpoint on {network} has {wanted}"
     listing = shell.meshctl("endpoint", "ls", "-o", "wide", "--network", network)
     remedy = f"start a backend that has {wanted}; to list the endpoints: {listing}"
-    endpoints = [cluster.endpoints[id_] for id_ in sorted(cluster.endpoints.on(service.network))]
+    endpoints = [tables.endpoints[id_] for id_ in sorted(tables.endpoints.on(service.network))]
     if service.selector and any(each.ifname == labels.DOCKER_IFNAME for each in endpoints):
         remedy = f"Docker labels need a prefix, as in {labels.docker_options(service.selector)}; {remedy}"
     for endpoint in () if by_label else endpoints:
@@ -74,18 +74,18 @@ def missing(cluster: Cluster, service: Service, symptom: str) -> Fault:
                 remedy = f"if the selector is mistyped: {update}; otherwise {remedy}"
             break
     else:
-        what, remedy = unless_unheard(cluster, what, remedy)
+        what, remedy = unless_unheard(tables, what, remedy)
     return Fault(Cause.BACKENDS, what, remedy=remedy)
 
 
 def with_mapping(
-    cluster: Cluster, fault: Fault, service: Service, port: int, target: int, open_ports: list[int]
+    tables: Tables, fault: Fault, service: Service, port: int, target: int, open_ports: list[int]
 ) -> Fault:
     """Add a hint to a "backend port is closed" fault: the service may forward to the wrong port.
 
     ``open_ports`` are the ports on which the backend listens, if they are known.
     """
-    name = full_name(cluster, service)
+    name = full_name(tables, service)
     right = open_ports[0] if len(open_ports) == 1 else "PORT"
     ports = []  # the suggested command repeats every port, because --port replaces the whole list
     for each in portranges.readable(service.ports):

@@ -10,7 +10,9 @@ from meshd.diagnose.facts import End, Path, Underlay
 from meshd.diagnose.targets import Trace, is_ours, same_container
 from meshd.model import NetworkId, text_ip
 from meshd.networks import networks
+from meshd.runtime.clock import Entropy
 from meshd.runtime.cluster import Cluster
+from meshd.runtime.tables import Tables
 from meshd.state.networks.encrypted import is_encrypted, overlay_needs
 
 WATCH_ID_BYTES = 4
@@ -62,14 +64,16 @@ def translated(path: Path, ips: Iterable[str], port: int) -> Path:
     return replace(path, translated=tuple(alike[: evidence.TRANSLATED_MAX]))
 
 
-def question(cluster: Cluster, path: Path, network: NetworkId | None, *, watch: bool) -> evidence.Question:
+def question(
+    tables: Tables, entropy: Entropy, path: Path, network: NetworkId | None, *, watch: bool
+) -> evidence.Question:
     """Return the question about a path. With ``watch``, it asks the hosts to trace packets too."""
     return evidence.Question(
         (path.source, path.target),
         (network or b"").hex(),
-        cluster.entropy(WATCH_ID_BYTES).hex() if watch else "",
+        entropy(WATCH_ID_BYTES).hex() if watch else "",
         path.port,
-        internal=network is not None and networks.facts(networks.by_id(cluster, network)).internal,
+        internal=network is not None and networks.facts(networks.by_id(tables, network)).internal,
         udp=path.udp,
         translated=path.translated,
         upstream=path.upstream,
@@ -81,7 +85,7 @@ async def with_evidence(cluster: Cluster, path: Path, network: NetworkId | None)
 
     Each query completes on both hosts before the next is sent, so that neither host misses a probe.
     """
-    asked = question(cluster, path, network, watch=path.reply is None or not path.reply.well)
+    asked = question(cluster, cluster.entropy, path, network, watch=path.reply is None or not path.reply.well)
     hosts = relay.Hosts(cluster, [end.host for end in asked.ends if end.host])
     if asked.watch:
         await hosts.ask(evidence.BEGIN, asked, required=True)

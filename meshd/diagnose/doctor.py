@@ -27,6 +27,7 @@ from meshd.networks import encryption
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.hooks import ABSENT, FAIL, OK, WARN, Finding
 from meshd.runtime.query import Handler, Query
+from meshd.runtime.reconcile import Reconciler
 from meshd.runtime.tables import Tables
 from meshd.swim.members import State
 
@@ -83,7 +84,7 @@ def hosts(cluster: Cluster) -> Finding:
 
 def agreement(cluster: Cluster) -> Finding:
     """Check that this host's records recently matched another host's."""
-    since = cluster.now() - cluster.node.agreed_at
+    since = cluster.clock.now() - cluster.node.agreed_at
     if len(cluster.alive()) == 1:
         return Finding("agreement", OK, "no other live host to compare with")
     if since < AGREED_S:
@@ -143,7 +144,7 @@ def room(cluster: Cluster) -> Finding:
 
 def loop(cluster: Cluster) -> Finding:
     """Check the event loop's lag."""
-    worst = cluster.lag.worst_s(cluster.now())
+    worst = cluster.lag.worst_s(cluster.clock.now())
     detail = f"event loop lag of at most {worst * 1000:.0f} ms in the last minute"
     if worst < LAG_S:
         return Finding("daemon", OK, detail)
@@ -163,10 +164,10 @@ async def ask_others(cluster: Cluster) -> list[Finding]:
     others = [*alive[here + 1 :], *alive[:here]][:CLOCKS_ASKED]
 
     async def ahead_s(host: HostId) -> float:
-        began = cluster.wall_ms()
+        began = cluster.clock.wall_ms()
         theirs = await queries.ask(cluster, host, CLOCK, None)
         # The other host read its clock at some time during the query, so a slow answer is no offset.
-        return (theirs - min(max(theirs, began), cluster.wall_ms())) / 1000
+        return (theirs - min(max(theirs, began), cluster.clock.wall_ms())) / 1000
 
     off, errors = await queries.gather(others, ahead_s)
     found = [_clocks({cluster.host_name(host): seconds for host, seconds in off.items()})]
@@ -188,14 +189,14 @@ def _clocks(off: dict[str, float]) -> Finding:
     return Finding("clock", OK, f"within {max(abs(most), 0.1):.1f} s of {len(off)} other hosts")
 
 
-async def _unnoticed(cluster: Cluster) -> Finding | None:
+async def _unnoticed(reconciler: Reconciler) -> Finding | None:
     """Report a missing kernel object that the daemon has not noticed yet.
 
     The daemon is slow to notice changes to iptables-legacy, so this compares the kernel's state afresh.
     """
     with suppress(KernelError), trio.move_on_after(COMPARE_S):
-        if not any(cluster.reconciler.counts().values()):
-            for each in (await cluster.reconciler.diff())["missing"][:1]:
+        if not any(reconciler.counts().values()):
+            for each in (await reconciler.diff())["missing"][:1]:
                 return Finding("kernel", WARN, f"{each.what}: {each.why}", each.remedy or "meshctl diff")
     return None
 
@@ -206,7 +207,7 @@ async def examine(doctor: Doctor) -> list[Finding]:
     with suppress(KernelError):
         await local_checks.run(thorough=True)
     found = [look(cluster) for look in LOOKED_AT]
-    if unnoticed := await _unnoticed(cluster):
+    if unnoticed := await _unnoticed(cluster.reconciler):
         found = [unnoticed if each.check == unnoticed.check else each for each in found]
     found += await hostsurvey.findings(cluster)
     found += await paused.findings(cluster)
@@ -235,6 +236,6 @@ def handlers(doctor: Doctor) -> list[Handler]:
     """Return the handlers of doctor's queries."""
 
     async def clock(_: None) -> int:
-        return doctor.cluster.wall_ms()
+        return doctor.cluster.clock.wall_ms()
 
     return [EXAMINE.answered_by(lambda _: examine(doctor)), CLOCK.answered_by(clock)]

@@ -16,6 +16,7 @@ import msgspec
 import structlog
 import trio
 
+from meshd.config import Settings
 from meshd.diagnose import known, survey
 from meshd.diagnose.facts import Answer, End, Facts, HexId, Interface, Seen, Step, Survey
 from meshd.diagnose.faults import Cause, Place
@@ -24,16 +25,21 @@ from meshd.diagnose.routing import Packet
 from meshd.errors import BadRequest, KernelError, MeshdError
 from meshd.hosts import checksums, mtuwatch
 from meshd.kernel.firewall import packetwatch
+from meshd.kernel.namespace import Namespace
 from meshd.model import HOST_NETNS, HostId, Kind, Network, text_ip
 from meshd.networks import encryption, overlaps
+from meshd.node import Node
 from meshd.plan import names
 from meshd.plan.changes import kinds
 from meshd.plan.desired import BRIDGED_DRIVERS
 from meshd.plan.host import forwarding
 from meshd.plan.objects import ClosedChain, Finding
 from meshd.runtime.cluster import Cluster
+from meshd.runtime.peers import Peers
 from meshd.runtime.query import Handler, Query
+from meshd.runtime.reconcile import Reconciler
 from meshd.runtime.tables import Tables
+from meshd.runtime.tasks import Tasks
 from meshd.state.networks.encrypted import is_encrypted
 from meshd.state.networks.prefixes import prefix_taken
 
@@ -79,7 +85,9 @@ async def begin(cluster: Cluster, asked: Question) -> bool:
     packets = cluster.kernel.packets
     try:
         devices = [*_devices(cluster, asked).values()]
-        await cluster.reconciler.in_kernel_thread(packets.begin, asked.watch, flows(cluster, asked), devices)
+        await cluster.reconciler.in_kernel_thread(
+            packets.begin, asked.watch, flows(cluster, cluster.settings, cluster.node, asked), devices
+        )
     except KernelError as error:
         log.warning("packets cannot be watched", error=str(error))
         return False
@@ -91,17 +99,17 @@ async def begin(cluster: Cluster, asked: Question) -> bool:
             with trio.CancelScope(shield=True):
                 await cluster.reconciler.in_kernel_thread(packets.end, asked.watch)
 
-    cluster.background(expire)
+    cluster.tasks.background(expire)
     return True
 
 
-async def end(cluster: Cluster, asked: Question) -> dict[str, Seen]:
+async def end(reconciler: Reconciler, kernel: Namespace, asked: Question) -> dict[str, Seen]:
     """Stop tracing packets, and return what happened to each named group of packets (see ``flows``).
 
     "out" and "back" cover the probes of both the container and the daemon. "out_container" and
     "back_container" cover only the container's.
     """
-    found = await cluster.reconciler.in_kernel_thread(cluster.kernel.packets.end, asked.watch)
+    found = await reconciler.in_kernel_thread(kernel.packets.end, asked.watch)
     seen = {flow: to_seen(result) for flow, result in found.items()}
     # Take the packet counts from the daemon's probes only. Those are all sent while both hosts are tracing,
     # so the two hosts' counts are comparable.
@@ -117,7 +125,7 @@ async def end(cluster: Cluster, asked: Question) -> dict[str, Seen]:
     return seen
 
 
-def flows(cluster: Cluster, asked: Question) -> dict[str, list[str]]:
+def flows(tables: Tables, settings: Settings, node: Node, asked: Question) -> dict[str, list[str]]:
     """Return the nft matches for each flow (a named group of packets) that this host should trace.
 
     "out" is the probes from source to target inside VXLAN, and "back" is the reverse. Each direction also has
@@ -131,9 +139,7 @@ def flows(cluster: Cluster, asked: Question) -> dict[str, list[str]]:
     for word, sender, receiver in (("out", source, target), ("back", target, source)):
         if sender.ip and receiver.ip:
             ips = ip_address(sender.ip).packed, ip_address(receiver.ip).packed
-            *found[word], counted = packetwatch.in_tunnel(
-                *ips, cluster.settings.vxlan.port, asked.port * asked.udp
-            )
+            *found[word], counted = packetwatch.in_tunnel(*ips, settings.vxlan.port, asked.port * asked.udp)
             found[f"{word}_counted"] = [counted]
             # For replies from outside the cluster, match any destination address: because of masquerading
             # they are addressed to the host, not the container.
@@ -148,12 +154,12 @@ def flows(cluster: Cluster, asked: Question) -> dict[str, list[str]]:
                 )
             if sender.host:
                 found[f"{word}_arp"] = packetwatch.resolution(ips[0])
-        sent = sender.host == cluster.me.hex()
-        for kind, (address, here, there) in _ports(cluster, asked).items():
+        sent = sender.host == tables.me.hex()
+        for kind, (address, here, there) in _ports(tables, node, asked).items():
             found[f"{kind}_{word}"] = [packetwatch.between_hosts(address, there if sent else here, sent=sent)]
     if asked.handshake and source.ip and target.ip:
         found["acknowledged"] = [packetwatch.acknowledgements(source.ip, target.ip, asked.port)]
-    if gossip := _ports(cluster, asked).get("gossip"):
+    if gossip := _ports(tables, node, asked).get("gossip"):
         address, own_port, port = gossip
         found["control_asked"] = [packetwatch.connections_from(address, own_port)]
         found["control_out"] = [packetwatch.connections(address, port, sent=True)]
@@ -165,18 +171,18 @@ def flows(cluster: Cluster, asked: Question) -> dict[str, list[str]]:
     return found
 
 
-def _ports(cluster: Cluster, asked: Question) -> dict[str, tuple[str, int, int]]:
+def _ports(tables: Tables, node: Node, asked: Question) -> dict[str, tuple[str, int, int]]:
     """Return (other host's address, local port, remote port) for gossip and, if used, for WireGuard.
 
     The keys are "gossip" and "sealed". The result is empty if the path involves no other known host.
     """
-    other = bytes.fromhex(asked.other(cluster.me).host)
-    address = cluster.node.address_of(other)
-    if address is None or other == cluster.me:
+    other = bytes.fromhex(asked.other(tables.me).host)
+    address = node.address_of(other)
+    if address is None or other == tables.me:
         return {}
-    found = {"gossip": (address.host, cluster.members[cluster.me].address.port, address.port)}
-    network = cluster.networks.get(bytes.fromhex(asked.network))
-    mine, theirs = cluster.hosts.get(cluster.me), cluster.hosts.get(other)
+    found = {"gossip": (address.host, tables.members[tables.me].address.port, address.port)}
+    network = tables.networks.get(bytes.fromhex(asked.network))
+    mine, theirs = tables.hosts.get(tables.me), tables.hosts.get(other)
     if network is not None and is_encrypted(network) and mine is not None and theirs is not None:
         found["sealed"] = (text_ip(theirs.vtep), mine.tunnel_port, theirs.tunnel_port)
     return found
@@ -194,7 +200,7 @@ async def look(cluster: Cluster, asked: Question) -> Facts:
     }  # fmt: skip
 
     network = cluster.networks.get(bytes.fromhex(asked.network))
-    if network is not None and (down := encryption.trouble(cluster, network)) is not None:
+    if network is not None and (down := encryption.trouble(cluster.reconciler, network)) is not None:
         found["tunnel"] = (down.what, down.hint)
 
     async def note(field: str, look_at: Callable[..., Awaitable[object]], *about: object) -> None:
@@ -204,15 +210,25 @@ async def look(cluster: Cluster, asked: Question) -> Facts:
             log.warning("a path is not known in full", lacks=field, error=str(error))
 
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(note, "interfaces", _interfaces, cluster, asked)
+        nursery.start_soon(
+            note, "interfaces", _interfaces, cluster, cluster.reconciler, cluster.kernel, asked
+        )
         if other not in ("", cluster.me.hex()):
-            nursery.start_soon(note, "carried", mtuwatch.measure, cluster, bytes.fromhex(other))
+            nursery.start_soon(
+                note,
+                "carried",
+                mtuwatch.measure,
+                cluster.node,
+                cluster.gossip,
+                cluster.clock,
+                bytes.fromhex(other),
+            )
             nursery.start_soon(note, "obstacles", known.obstacles, cluster, bytes.fromhex(other))
         if asked.watch:
             nursery.start_soon(note, "missing", _missing, cluster, asked)
             if network is not None:
                 nursery.start_soon(note, "overlaps", _overlaps, cluster, network, asked.ends)
-            nursery.start_soon(_send_probes, cluster, asked)
+            nursery.start_soon(_send_probes, cluster, cluster.peers, cluster.node, cluster.tasks, asked)
             if _is_here(cluster, target) and not asked.internal and not asked.udp:
                 nursery.start_soon(note, "answer", answered, target.ip, asked.port)
     missing = {f"{each.object} {each.what}: {each.why}": each for each in found.pop("missing", ())}
@@ -229,9 +245,12 @@ async def examine(cluster: Cluster, asked: Question) -> Survey:
     try:
         before = await in_kernel_thread(survey.read_counters)
         if asked.watch:
-            await _send_probes(cluster, asked)
+            await _send_probes(cluster, cluster.peers, cluster.node, cluster.tasks, asked)
         found = await in_kernel_thread(
-            survey.survey, _devices(cluster, asked), _packets(cluster, asked), before
+            survey.survey,
+            _devices(cluster, asked),
+            _packets(cluster, cluster.settings, cluster.node, asked),
+            before,
         )
     except MeshdError:
         raise
@@ -277,24 +296,24 @@ def _devices(tables: Tables, asked: Question) -> dict[str, str]:
     return found
 
 
-def _packets(cluster: Cluster, asked: Question) -> dict[str, Packet]:
+def _packets(tables: Tables, settings: Settings, node: Node, asked: Question) -> dict[str, Packet]:
     """Describe the packets whose routes are to be looked up, by kind of traffic (see Survey.routes)."""
     source, target = asked.ends
     found: dict[str, Packet] = {}
-    ports = _ports(cluster, asked)
+    ports = _ports(tables, node, asked)
     if "gossip" in ports:
-        own, (address, _, port) = text_ip(cluster.hosts[cluster.me].vtep), ports["gossip"]
+        own, (address, _, port) = text_ip(tables.hosts[tables.me].vtep), ports["gossip"]
         found["control"] = Packet(address, own, protocol=socket.IPPROTO_TCP, port=port)
-        theirs = cluster.hosts.get(bytes.fromhex(asked.other(cluster.me).host))
-        vxlan = (text_ip(theirs.vtep) if theirs is not None else address, 0, cluster.settings.vxlan.port)
+        theirs = tables.hosts.get(bytes.fromhex(asked.other(tables.me).host))
+        vxlan = (text_ip(theirs.vtep) if theirs is not None else address, 0, settings.vxlan.port)
         address, _, port = ports.get("sealed", vxlan)
         found["tunnel"] = Packet(address, own, protocol=socket.IPPROTO_UDP, port=port)
-    bridge = _devices(cluster, asked).get("bridge")
+    bridge = _devices(tables, asked).get("bridge")
     if bridge and source.ip and not target.host:
         protocol = socket.IPPROTO_UDP if asked.udp else socket.IPPROTO_TCP if asked.port else 0
         found["out"] = Packet(target.ip, source.ip, bridge, protocol, asked.port)
         found["back"] = Packet(source.ip, target.ip, survey.UPLINK, protocol)
-    found |= {f"to {end.id}": Packet(end.ip) for end in asked.ends if _is_here(cluster, end)}
+    found |= {f"to {end.id}": Packet(end.ip) for end in asked.ends if _is_here(tables, end)}
     for server in asked.upstream[:1]:
         found["relay"] = Packet(server, protocol=socket.IPPROTO_UDP, port=53)
     return {key: packet._replace(mark=asked.marks.get(key, 0)) for key, packet in found.items()}
@@ -328,14 +347,16 @@ def _versions(tables: Tables, asked: Question) -> Iterator[tuple[str, tuple[int,
                 yield each.id, (item.version.incarnation, item.version.counter)
 
 
-async def _interfaces(cluster: Cluster, asked: Question) -> dict[str, Interface]:
+async def _interfaces(
+    tables: Tables, reconciler: Reconciler, kernel: Namespace, asked: Question
+) -> dict[str, Interface]:
     """Inspect the interface of each end of the path that is a container on this host."""
     found: dict[str, Interface] = {}
     for each in asked.ends:
-        at = cluster.attachments.get(bytes.fromhex(each.id))
+        at = tables.attachments.get(bytes.fromhex(each.id))
         if at is None or at.netns_cookie == HOST_NETNS:
             continue
-        there = await cluster.reconciler.in_kernel_thread(cluster.kernel.far_end, at.host_if)
+        there = await reconciler.in_kernel_thread(kernel.far_end, at.host_if)
         if there is not None:
             found[each.id] = Interface(True, there.name, there.up, there.ips)
         # The interface was not found. If it is a veth, it is certainly gone. A macvlan or ipvlan may be in a
@@ -369,7 +390,7 @@ async def _missing(cluster: Cluster, asked: Question) -> tuple[Finding, ...]:
 _WORD = re.compile(r"[\w:.]+")
 
 
-async def _send_probes(cluster: Cluster, asked: Question) -> None:
+async def _send_probes(tables: Tables, peers: Peers, node: Node, tasks: Tasks, asked: Question) -> None:
     """Send UDP probes through the tunnel, using the local container's address as their source.
 
     They take the same path as the container's own packets, so tracing them shows where packets are lost. They
@@ -377,11 +398,11 @@ async def _send_probes(cluster: Cluster, asked: Question) -> None:
 
     Also connect to the other daemon, so that the trace shows where TCP is dropped.
     """
-    other = bytes.fromhex(asked.other(cluster.me).host)
-    if other != cluster.me and (address := cluster.node.address_of(other)) is not None:
-        cluster.background(cluster.streams.check, other, address)
-    source, target = asked.ends if _is_here(cluster, asked.ends[0]) else reversed(asked.ends)
-    crosses = _is_here(cluster, source) and target.host not in ("", source.host)
+    other = bytes.fromhex(asked.other(tables.me).host)
+    if other != tables.me and (address := node.address_of(other)) is not None:
+        tasks.background(peers.streams.check, other, address)
+    source, target = asked.ends if _is_here(tables, asked.ends[0]) else reversed(asked.ends)
+    crosses = _is_here(tables, source) and target.host not in ("", source.host)
     for _ in range(PROBES):
         if crosses:
             with suppress(OSError), _as(source.ip, names.bridge(bytes.fromhex(asked.network))) as sock:
@@ -438,6 +459,6 @@ def handlers(cluster: Cluster) -> list[Handler]:
     return [
         BEGIN.answered_by(lambda asked: begin(cluster, checked(asked))),
         LOOK.answered_by(lambda asked: look(cluster, checked(asked))),
-        END.answered_by(lambda asked: end(cluster, checked(asked))),
+        END.answered_by(lambda asked: end(cluster.reconciler, cluster.kernel, checked(asked))),
         EXAMINE.answered_by(lambda asked: examine(cluster, checked(asked))),
     ]

@@ -10,6 +10,7 @@ from meshd.feature import Feature
 from meshd.model import Kind
 from meshd.runtime.hooks import Hooks, Job
 from meshd.runtime.reports import Outranked
+from meshd.runtime.tables import Tables
 from meshd.state import edits
 
 
@@ -20,6 +21,8 @@ class DiagnoseFeature(Feature):
 
     def __init__(self, examiner: doctor.Doctor, context: Context) -> None:
         self.cluster, self.examiner, self.context = context.cluster, examiner, context
+        self.tables: Tables = self.cluster
+        self.reconciler, self.kernel = self.cluster.reconciler, self.cluster.kernel
         self.notices = replaced.Notices(self.cluster)
 
     def hooks(self) -> Iterator[Hooks]:
@@ -27,7 +30,6 @@ class DiagnoseFeature(Feature):
         cluster, notices = self.cluster, self.notices
         relaying = relay.RELAY.answered_by(partial(relay.answer, cluster))
         yield Hooks(
-            parts=[notices],
             index={Kind.REPLACED: notices.load},
             on_record=dict.fromkeys(edits.KINDS, notices.changed),
             on_event={Outranked: lambda event: notices.check(event.item)},

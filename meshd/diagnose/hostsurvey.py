@@ -22,6 +22,7 @@ from meshd.networks import overlaps
 from meshd.plan import names
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.hooks import WARN, Finding
+from meshd.runtime.tables import Tables
 from meshd.swim.members import State
 
 log = structlog.get_logger("meshd.trace")
@@ -86,10 +87,10 @@ def _filtered(host: Place, found: Survey, peers: dict[str, str]) -> Iterator[Fau
                 yield causes.reverse_path(host, nic.name, f"packets, probably from {name}")
 
 
-def _faults(cluster: Cluster, host: Place, found: Survey, port: str, endpoint: Endpoint) -> Iterator[Fault]:
+def _faults(tables: Tables, host: Place, found: Survey, port: str, endpoint: Endpoint) -> Iterator[Fault]:
     bridge, network = (
         found.devices.get(names.bridge(endpoint.network)),
-        cluster.networks.get(endpoint.network),
+        tables.networks.get(endpoint.network),
     )
     if bridge is None or network is None:
         return

@@ -15,8 +15,12 @@ from meshd.diagnose import facts
 from meshd.diagnose.facts import Answer, Step
 from meshd.hosts import address_checks, admission_checks, health, ownaddress
 from meshd.model import HostId
+from meshd.node import Node
 from meshd.node.dismissal import FORGOTTEN
+from meshd.runtime.alarms import Alarms
+from meshd.runtime.clock import Clock
 from meshd.runtime.cluster import Cluster
+from meshd.runtime.tables import Tables
 from meshd.swim.members import Member, State
 
 CONNECT_S = 1.2  # connection timeout, long enough for TCP to retransmit a lost SYN once
@@ -52,9 +56,9 @@ async def obstacles(cluster: Cluster, host: HostId) -> tuple[Step, ...]:
     if other is not None:
         if apart := address_checks.families(me, [other]):
             steps.append(_reported(cluster, apart, "address"))
-        steps += _shared_address(cluster, (other, me))
-        steps += _other_key(cluster, other)
-        steps += await _wrong_address(cluster, other)
+        steps += _shared_address(cluster, cluster.alarms, (other, me))
+        steps += _other_key(cluster, cluster.node, cluster.clock, other)
+        steps += await _wrong_address(cluster, cluster.node, cluster.clock, other)
     # A full disk loses no packets, so it is mentioned but never blamed.
     return (
         *steps,
@@ -62,32 +66,32 @@ async def obstacles(cluster: Cluster, host: HostId) -> tuple[Step, ...]:
     )
 
 
-def _reported(cluster: Cluster, alarm: Alarm, step: str, state: facts.State = "wrong") -> Step:
-    name = cluster.host_name(cluster.me)
+def _reported(tables: Tables, alarm: Alarm, step: str, state: facts.State = "wrong") -> Step:
+    name = tables.host_name(tables.me)
     return Step(step, state, f"{name} reports: {alarm.summary}", name, f"on {name}: {alarm.advice}")
 
 
-def _shared_address(cluster: Cluster, ends: tuple[Member, Member]) -> Iterator[Step]:
+def _shared_address(tables: Tables, alarms: Alarms, ends: tuple[Member, Member]) -> Iterator[Step]:
     """Report a running host that advertises the same address as one of ``ends``."""
     # Two hosts with one address fail by turns. Without the alarm, a failed host may just be an old identity.
-    by_turns, gone = cluster.alarms.is_active(address_checks.SHARED), cluster.gone()
+    by_turns, gone = alarms.is_active(address_checks.SHARED), tables.gone()
     for end in ends:
-        for twin in cluster.members.values():
+        for twin in tables.members.values():
             runs = twin.id not in gone and (by_turns or twin.state == State.ALIVE)
             if twin.address == end.address and twin.id != end.id and runs:
-                name, second = cluster.host_name(end.id), cluster.host_name(twin.id)
+                name, second = tables.host_name(end.id), tables.host_name(twin.id)
                 detail = f"{name} and {second} both advertise {end.address.host}, so packets for {name} "
                 remedy = f"give each host its own address; if one is permanently off: {shell.forget()}"
                 yield Step("address", "wrong", f"{detail}probably reach {second}", name, remedy)
                 return
 
 
-def _other_key(cluster: Cluster, other: Member) -> Iterator[Step]:
+def _other_key(tables: Tables, node: Node, clock: Clock, other: Member) -> Iterator[Step]:
     """Report that the latest datagrams from a host's address cannot be decrypted."""
-    source, at = cluster.node.ring_talk.last_unreadable
-    recent = cluster.now() - at < admission_checks.UNREADABLE_S
+    source, at = node.ring_talk.last_unreadable
+    recent = clock.now() - at < admission_checks.UNREADABLE_S
     if source == other.address and recent and (other.last_seen is None or other.last_seen < at):
-        name, here = cluster.host_name(other.id), cluster.host_name(cluster.me)
+        name, here = tables.host_name(other.id), tables.host_name(tables.me)
         detail = (
             f"the daemon at {name}'s address {source} uses a ring key that {here} does not have: "
             "it belongs to another cluster, or one of the two hosts has an outdated key"
@@ -99,22 +103,22 @@ def _other_key(cluster: Cluster, other: Member) -> Iterator[Step]:
         yield Step("key", "wrong", detail, name, remedy)
 
 
-async def _wrong_address(cluster: Cluster, other: Member) -> list[Step]:
+async def _wrong_address(tables: Tables, node: Node, clock: Clock, other: Member) -> list[Step]:
     """Report a host whose gossip comes from one address, while it advertises another that does not answer.
 
     The difference alone proves nothing, because a host may be reachable at several addresses.
     """
-    source, advertised = cluster.node.heard_from.get(other.id), other.address
+    source, advertised = node.heard_from.get(other.id), other.address
     if source is None or source.packed == advertised.packed:
         return []
     if (answer := await connect(advertised.host, advertised.port)) == "answered":
         return []
-    name = cluster.host_name(other.id)
+    name = tables.host_name(other.id)
     detail = f"{name} advertises {advertised.host}, where meshd does not answer, "
     detail += f"but its gossip comes from {source.host}: the advertised address is probably wrong"
     remedy = f'on {name}, set [gossip] advertise = "{source.host}", then: meshctl reload'
     if await connect(source.host, advertised.port) != "answered":
-        if answer == "refused" or other.last_seen is None or cluster.now() - other.last_seen > JUST_HEARD_S:
+        if answer == "refused" or other.last_seen is None or clock.now() - other.last_seen > JUST_HEARD_S:
             return []
         remedy = f"if the other hosts can reach {name} at {source.host}: {remedy}"
     return [Step("address", "wrong", detail, name, remedy)]

@@ -43,12 +43,12 @@ def _ordinary_networks_with_pods(tables: Tables) -> list[str]:
     return sorted(network.name for network in networks if not is_kubernetes(network))
 
 
-def _nodes(cluster: Cluster, network: NetworkId) -> Finding:
+def _nodes(tables: Tables, network: NetworkId) -> Finding:
     """Check that every live host has a --host-access endpoint on the pod network, to reach the pods."""
-    name, device, endpoints = cluster.networks[network].name, names.host(network), cluster.endpoints
+    name, device, endpoints = tables.networks[network].name, names.host(network), tables.endpoints
     missing = sorted(
-        cluster.host_name(host)
-        for host in cluster.alive()
+        tables.host_name(host)
+        for host in tables.alive()
         if not any(endpoints[id_].ifname == device for id_ in endpoints.at(network, host))
     )
     if not missing:

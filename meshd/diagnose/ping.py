@@ -9,7 +9,7 @@ from meshd.diagnose.targets import Context, end_of, endpoints_named, host_end, o
 from meshd.errors import BadRequest, Conflict
 from meshd.model import EndpointId, HostId, NetworkId
 from meshd.monitor.prober import Prober
-from meshd.runtime.cluster import Cluster
+from meshd.runtime.tables import Tables
 from meshd.state.lookup import hosts_meant
 from meshd.state.networks.encrypted import is_encrypted
 
@@ -51,26 +51,26 @@ def _broken(prober: Prober, host: HostId) -> set[bool]:
 
 
 def _between(
-    cluster: Cluster, host: HostId, endpoint: EndpointId | None, broken: set[bool]
+    tables: Tables, host: HostId, endpoint: EndpointId | None, broken: set[bool]
 ) -> list[tuple[End, End, NetworkId | None]]:
     """Choose the paths that a ping to ``host`` tests. Each is two ends and their network, if any.
 
     If both hosts have endpoints on an overlay, the ends are two of these, so that the tunnel is tested too.
     There is one path for each transport in use (VXLAN, WireGuard). A transport with an outage comes first.
     """
-    on = cluster.endpoints
-    shared = on.networks_of(cluster.me) & on.networks_of(host) if host != cluster.me else set()
+    on = tables.endpoints
+    shared = on.networks_of(tables.me) & on.networks_of(host) if host != tables.me else set()
     if endpoint is not None:
         shared &= {on[endpoint].network}
     paths: dict[bool, tuple[End, End, NetworkId | None]] = {}
     for network in sorted(shared):
-        facts = cluster.networks.get(network)
+        facts = tables.networks.get(network)
         if facts is not None and facts.driver == "overlay" and is_encrypted(facts) not in paths:
-            mine, theirs = (min(on.at(network, each)) for each in (cluster.me, host))
-            paths[is_encrypted(facts)] = *pair(cluster, mine, endpoint or theirs), network
+            mine, theirs = (min(on.at(network, each)) for each in (tables.me, host))
+            paths[is_encrypted(facts)] = *pair(tables, mine, endpoint or theirs), network
     if paths:
         return [paths[each] for each in sorted(paths, key=lambda each: (each not in broken, each))]
-    here = host_end(cluster, cluster.me)
+    here = host_end(tables, tables.me)
     if endpoint is None:
-        return [(here, host_end(cluster, host), None)]
-    return [(here, end_of(cluster, endpoint), on[endpoint].network)]
+        return [(here, host_end(tables, host), None)]
+    return [(here, end_of(tables, endpoint), on[endpoint].network)]

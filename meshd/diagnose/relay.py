@@ -20,8 +20,11 @@ from meshd.errors import BadRequest, MeshdError
 from meshd.hosts import queries
 from meshd.kernel.firewall.packetwatch import PROBE_PORT
 from meshd.model import HostId
+from meshd.node import Node
+from meshd.runtime.clock import Clock
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.query import Query
+from meshd.runtime.tables import Tables
 from meshd.swim.members import State
 
 T = TypeVar("T")
@@ -79,13 +82,19 @@ class Hosts:
                     return
                 if not required:
                     return
-                closed = None if host in self.through else await _closed(self._cluster, bytes.fromhex(host))
+                closed = (
+                    None
+                    if host in self.through
+                    else await _closed(self._cluster, self._cluster.node, bytes.fromhex(host))
+                )
                 if closed is not None and await self._find_relay(host):
                     await one(host)
                 elif closed is None and host not in self.through and isinstance(error, queries.Unanswered):
                     self.silent[host] = _hung(self._cluster, bytes.fromhex(host))
                 elif closed is not None and closed.timed_out:
-                    self.silent[host] = await _explain_timeout(self._cluster, bytes.fromhex(host), closed)
+                    self.silent[host] = await _explain_timeout(
+                        self._cluster, self._cluster.node, self._cluster.clock, bytes.fromhex(host), closed
+                    )
                 else:
                     self.silent[host] = closed or Silence(error.what, error.hint)
 
@@ -148,19 +157,19 @@ async def answer(cluster: Cluster, asked: Relayed) -> msgspec.Raw:
     """Pass a query about a path on to another member, and return its answer. Raises MeshdError."""
     host = bytes.fromhex(asked.host)
     if not asked.name:
-        reached = host in cluster.members and await _closed(cluster, host) is None
+        reached = host in cluster.members and await _closed(cluster, cluster.node, host) is None
         return msgspec.Raw(msgspec.json.encode(reached))
     if asked.question is None:
         raise BadRequest("the question is not understood")
     return await queries.ask(cluster, host, Query(asked.name, Question, msgspec.Raw), checked(asked.question))
 
 
-async def _closed(cluster: Cluster, host: HostId) -> Silence | None:
+async def _closed(tables: Tables, node: Node, host: HostId) -> Silence | None:
     """Explain why a host's daemon accepts no connection, or return None if it does."""
-    address, name = cluster.node.address_of(host), cluster.host_name(host)
-    if address is None or host == cluster.me:
+    address, name = node.address_of(host), tables.host_name(host)
+    if address is None or host == tables.me:
         return None
-    back = shell.meshctl("ping", cluster.host_name(cluster.me))
+    back = shell.meshctl("ping", tables.host_name(tables.me))
     if (answer := await connect(address.host, address.port)) == "refused":
         why = (
             f"{address} refuses connections: either no daemon runs on {name}, "
@@ -176,46 +185,48 @@ async def _closed(cluster: Cluster, host: HostId) -> Silence | None:
     return None
 
 
-async def _explain_timeout(cluster: Cluster, host: HostId, closed: Silence) -> Silence:
+async def _explain_timeout(
+    tables: Tables, node: Node, clock: Clock, host: HostId, closed: Silence
+) -> Silence:
     """Refine ``closed``, a timeout of ``host``, by testing its other ports and a few other hosts."""
-    members = sorted(cluster.members.values(), key=lambda each: each.state != State.ALIVE)
-    peers = [each.id for each in members if str(each.state) not in AWAY and each.id not in cluster.forgotten]
-    others = [each for each in peers if each not in (cluster.me, host)][:RELAYS_TRIED]
+    members = sorted(tables.members.values(), key=lambda each: each.state != State.ALIVE)
+    peers = [each.id for each in members if str(each.state) not in AWAY and each.id not in tables.forgotten]
+    others = [each for each in peers if each not in (tables.me, host)][:RELAYS_TRIED]
     silent: list[HostId] = []
 
     async def test(other: HostId) -> None:
-        if (found := await _closed(cluster, other)) is not None and found.timed_out:
+        if (found := await _closed(tables, node, other)) is not None and found.timed_out:
             silent.append(other)
 
     async with trio.open_nursery() as nursery:
         for other in others:
             nursery.start_soon(test, other)
-        blocked = await _only_port_blocked(cluster, host)
+        blocked = await _only_port_blocked(tables, node, clock, host)
     if blocked is not None or len(silent) < len(others):
         return blocked or closed
-    me, name = cluster.host_name(cluster.me), cluster.host_name(host)
+    me, name = tables.host_name(tables.me), tables.host_name(host)
     here = f"on {me} (its link, a firewall, or another machine with its address)"
     if not others:  # with two hosts, silence does not show which of them is at fault
         return msgspec.structs.replace(closed, why=f"{closed.why}, unless the fault is {here}")
-    names = ", ".join([name, *map(cluster.host_name, others)])
+    names = ", ".join([name, *map(tables.host_name, others)])
     why = f"none of the hosts tried ({names}) answers {me}, so the fault is probably {here}"
     remedy = f"test this host from another one, on {name}: {shell.meshctl('ping', me)}"
     return Silence(why, remedy, timed_out=True, isolated=True)
 
 
-async def _only_port_blocked(cluster: Cluster, host: HostId) -> Silence | None:
+async def _only_port_blocked(tables: Tables, node: Node, clock: Clock, host: HostId) -> Silence | None:
     """Test whether a host that is silent on its gossip port answers on another TCP port, or over UDP.
 
     If it does, return a diagnosis that blames a firewall. Otherwise return None.
     """
-    if (address := cluster.node.address_of(host)) is None:
+    if (address := node.address_of(host)) is None:
         return None
-    name, back = cluster.host_name(host), shell.meshctl("ping", cluster.host_name(cluster.me))
+    name, back = tables.host_name(host), shell.meshctl("ping", tables.host_name(tables.me))
     there = f"between the hosts; to check {name}'s firewall, there: {back}"
     if await connect(address.host, PROBE_PORT) in SILENT:
-        member = cluster.members.get(host)
+        member = tables.members.get(host)
         heard = member.last_seen if member is not None and member.state == State.ALIVE else None
-        if heard is None or cluster.now() - heard > 2 * CONNECT_S:
+        if heard is None or clock.now() - heard > 2 * CONNECT_S:
             return None
         why = f"{address} does not answer over TCP, although {name}'s gossip arrives: a firewall may drop TCP"
         # Not ``timed_out``, which allows for a frozen daemon: this one still gossips.
@@ -229,9 +240,9 @@ async def _only_port_blocked(cluster: Cluster, host: HostId) -> Silence | None:
     return Silence(why, remedy, host_runs=True, timed_out=True)
 
 
-def _hung(cluster: Cluster, host: HostId) -> Silence:
+def _hung(tables: Tables, host: HostId) -> Silence:
     """Describe a host whose daemon accepts TCP connections but does not answer queries."""
-    name = cluster.host_name(host)
+    name = tables.host_name(host)
     why = (
         f"{name} accepts TCP connections to meshd's port, but meshd does not answer: "
         "it may be frozen or overloaded, belong to another cluster, have another key "

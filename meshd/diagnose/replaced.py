@@ -124,7 +124,7 @@ class Notices:
 
         if not self._due:
             self._due = True
-            self._cluster.background(review_later)
+            self._cluster.tasks.background(review_later)
 
     async def review(self) -> None:
         """Report the lost edits whose settings are not in effect. Raises Unavailable on a disk error."""
@@ -192,7 +192,7 @@ class Notices:
                     items.append(Item(Kind.REPLACED, id_, edits.update(before, self._cluster.me, 0), body))
             forget = [Key(Kind.REPLACED, id_) for id_ in saved.keys() - self._lost.keys()]
             if items or forget:
-                await self._cluster.commit(items, forget)
+                await self._cluster.writer.commit(items, forget)
 
 
 def _id_on(network: NetworkId, edit: Item) -> bytes:
@@ -210,9 +210,9 @@ class DismissedShape(msgspec.Struct, frozen=True):
     dismissed: int
 
 
-async def _dismiss_replaced_changes(call: Call) -> DismissedShape:
+async def _dismiss_replaced_changes(notices: Notices, call: Call) -> DismissedShape:
     """Stop reporting the changes that concurrent changes on other hosts have replaced."""
-    return DismissedShape(await call.cluster.part(Notices).dismiss())
+    return DismissedShape(await notices.dismiss())
 
 
 ROUTE = Route("DELETE", "/v1/replaced", _dismiss_replaced_changes, "replaced-dismiss")

@@ -12,9 +12,12 @@ from meshd.diagnose.targets import Context
 from meshd.errors import BadRequest
 from meshd.hosts import paths
 from meshd.http.route import SWITCH, Call, Query, Route, hosts_named
+from meshd.kernel.namespace import Namespace
 from meshd.plan.objects import Finding
 from meshd.runtime import hooks
 from meshd.runtime.cluster import Cluster
+from meshd.runtime.reconcile import Reconciler
+from meshd.runtime.tables import Tables
 
 ALL_HOSTS = Query("all", "1 asks every live host.", SWITCH)
 HOST = Query("host", "Check the host with this name or id.")
@@ -34,31 +37,31 @@ class DiffShape(msgspec.Struct, frozen=True):
     foreign: list[Finding]
 
 
-async def diff(cluster: Cluster) -> DiffShape:
+async def diff(tables: Tables, reconciler: Reconciler, kernel: Namespace) -> DiffShape:
     """Compare the desired state with the kernel, including missing bridge ports. Raises KernelError."""
-    found = await cluster.reconciler.diff()
+    found = await reconciler.diff()
     missing = [Finding(each.object, each.what, each.why, each.remedy) for each in found["missing"]]
-    findings = {**found, "missing": [*missing, *await keeper.findings(cluster)]}
+    findings = {**found, "missing": [*missing, *await keeper.findings(tables, reconciler, kernel)]}
     return DiffShape(not findings["missing"] and not findings["stale"], **findings)
 
 
-async def _get_diff(call: Call) -> DiffShape:
+async def _get_diff(tables: Tables, reconciler: Reconciler, kernel: Namespace, call: Call) -> DiffShape:
     """Compare this host's kernel with the cluster's state."""
-    return await diff(call.cluster)
+    return await diff(tables, reconciler, kernel)
 
 
-async def _run_doctor(examiner: doctor.Doctor, call: Call) -> list[hooks.Finding]:
+async def _run_doctor(cluster: Cluster, examiner: doctor.Doctor, call: Call) -> list[hooks.Finding]:
     """Run the health checks of this host, or of others."""
     host = call.request.query.get("host")
     if host is None and not call.switch("all"):
         return await doctor.examine(examiner)
-    wanted = call.cluster.alive() if host is None else sorted(hosts_named(call.cluster, host))
-    return await doctor.examine_all(call.cluster, wanted)
+    wanted = cluster.alive() if host is None else sorted(hosts_named(cluster, host))
+    return await doctor.examine_all(cluster, wanted)
 
 
-async def _list_paths(call: Call) -> paths.Paths:
+async def _list_paths(cluster: Cluster, call: Call) -> paths.Paths:
     """Get the round-trip times and problems between all live hosts."""
-    return await paths.between(call.cluster, call.cluster.alive())
+    return await paths.between(cluster, cluster.alive())
 
 
 async def _resolve_trace_ends(context: Context, call: Call) -> Ends:

@@ -23,6 +23,7 @@ from meshd.plan.desired import BRIDGED_DRIVERS
 from meshd.plan.firewall import isolates_ports
 from meshd.plan.served import Served
 from meshd.runtime.cluster import Cluster
+from meshd.runtime.events import EventBus
 from meshd.runtime.tables import Tables
 from meshd.services import hostports, spec
 from meshd.services.table import Backend, ServiceTable
@@ -122,7 +123,7 @@ async def resolve(context: Context, request: TraceRequest, *, any_replica: bool 
         ends = pair(cluster, from_id, to_id, ip)
         return Trace(context, request, *ends, source.network, barred(cluster, from_id, to_id), named)
     if ip is None:
-        raise _unknown_target(cluster, end_of(cluster, from_id), text)
+        raise _unknown_target(cluster, cluster.events, end_of(cluster, from_id), text)
     ends = end_of(cluster, from_id, len(ip)), End(text_ip(ip), text_ip(ip))
     return Trace(context, request, *ends, source.network, _barred_outside(cluster, from_id, ip))
 
@@ -161,7 +162,7 @@ def _service(
 async def _from_outside(context: Context, request: TraceRequest) -> Trace:
     """Resolve a source that is no endpoint: it must be a client of a host's address. Raises NotFound."""
     cluster, client, ip = context.cluster, packed(request.source), packed(request.target)
-    removed = _removed(cluster, text_ip(client) if client else request.source)
+    removed = _removed(cluster.events, text_ip(client) if client else request.source)
     if client and ip and len(client) == len(ip) and not removed:
         source, target = (End(text_ip(each), text_ip(each)) for each in (client, ip))
         if len(hosts := await hosts_at(context, target.ip)) == 1:
@@ -187,12 +188,12 @@ async def hosts_at(context: Context, address: str, *, ask: bool = True) -> list[
     return hosts or (await hostports.hosts_with(cluster, context.served, address) if ask else [])
 
 
-def _unknown_target(cluster: Cluster, source: End, text: str) -> NotFound:
-    hint = _removed(cluster, text) or "meshctl endpoint ls lists them; or give an address"
-    if "." in text and source.host != cluster.me.hex():
+def _unknown_target(tables: Tables, events: EventBus, source: End, text: str) -> NotFound:
+    hint = _removed(events, text) or "meshctl endpoint ls lists them; or give an address"
+    if "." in text and source.host != tables.me.hex():
         hint += f". A DNS name is resolved only as root on {source.host_name}: "
         hint += shell.meshctl("trace", source.name, text[:253])
-    if name := _failed_host(cluster):
+    if name := _failed_host(tables):
         hint += f". New endpoints on {name} are not known here, because gossip does not reach that host: "
         hint += shell.meshctl("ping", name)
     return NotFound(f"no endpoint {text[:80]!r}", hint)
@@ -206,9 +207,9 @@ def same_container(tables: Tables, one: str, other: str) -> bool:
     return first.netns_cookie == second.netns_cookie
 
 
-def _removed(cluster: Cluster, text: str) -> str:
+def _removed(events: EventBus, text: str) -> str:
     """Return a hint about the last removed endpoint with this name or address, or "" if no event has one."""
-    for event in reversed(cluster.events.kept()):
+    for event in reversed(events.kept()):
         if event["kind"] == "endpoint-removed" and text in (event["name"], *event["ips"]):
             when, host = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(event["time"])), event["host"]
             return (
@@ -235,19 +236,19 @@ def unless_unheard(tables: Tables, what: str, remedy: str) -> tuple[str, str]:
     )
 
 
-def _source(cluster: Cluster, text: str, found: Sequence[EndpointId], ip: bytes | None) -> EndpointId:
+def _source(tables: Tables, text: str, found: Sequence[EndpointId], ip: bytes | None) -> EndpointId:
     """Choose the source among the endpoints that ``text`` names. Raises Conflict.
 
     If they all belong to one local container, choose an endpoint from which it can reach the address ``ip``.
     """
-    found = _local_first(cluster, found)
-    first = cluster.attachments.get(found[0])
-    if first is None or not cluster.attachments.beside(first) >= {*found}:
-        return only(cluster, text, found)
+    found = _local_first(tables, found)
+    first = tables.attachments.get(found[0])
+    if first is None or not tables.attachments.beside(first) >= {*found}:
+        return only(tables, text, found)
 
     def rank(id_: EndpointId) -> tuple[bool, bool, bool, str]:
-        endpoint = cluster.endpoints[id_]
-        network = cluster.networks.get(endpoint.network)
+        endpoint = tables.endpoints[id_]
+        network = tables.networks.get(endpoint.network)
         has_family = ip is None or any(len(each) == len(ip) for each in endpoint.ips)
         if network is None:
             return True, True, True, ""
@@ -278,14 +279,14 @@ def _local_first(tables: Tables, replicas: Sequence[EndpointId]) -> Sequence[End
     return [id_ for id_ in replicas if tables.endpoints[id_].host == tables.me] or replicas
 
 
-def only(cluster: Cluster, text: str, found: Sequence[EndpointId]) -> EndpointId:
+def only(tables: Tables, text: str, found: Sequence[EndpointId]) -> EndpointId:
     """Return the only endpoint in ``found``. Raises NotFound, Conflict."""
     if not found:
         hint = "meshctl members and meshctl endpoint ls list them"
         raise NotFound(f"no host or endpoint {text[:80]!r}", hint)
     if len(found) > 1:
-        on, shown = cluster.endpoints, cluster.networks.shown
-        each = [f"{i.hex()[:8]} on {shown(on[i].network)}, {cluster.host_name(on[i].host)}" for i in found]
+        on, shown = tables.endpoints, tables.networks.shown
+        each = [f"{i.hex()[:8]} on {shown(on[i].network)}, {tables.host_name(on[i].host)}" for i in found]
         listed = text_first(each, NAMED_MAX, str)
         raise Conflict(f"{text[:80]} means {len(found)} endpoints: {listed}", "give the id")
     return found[0]

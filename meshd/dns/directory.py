@@ -13,7 +13,8 @@ from meshd.dns.zone import Client, ServiceNames, Zone, contains
 from meshd.model import Address, Attachment, Endpoint, EndpointId, HostId, NetworkId, text_ip
 from meshd.plan.firewall import isolates_ports
 from meshd.plan.names import NAME_SERVERS
-from meshd.runtime.cluster import Cluster
+from meshd.runtime.reconcile import Reconciler
+from meshd.runtime.tables import Tables
 from meshd.state import compose, pods
 from meshd.state.compose import Meaning
 from meshd.state.names import Names
@@ -32,9 +33,13 @@ RECORD_BYTES = 120  # Python's overhead for each DNS record of a cached answer
 class Directory:
     """Looks up DNS names and clients. The results are cached until the cluster changes."""
 
-    def __init__(self, cluster: Cluster, static_names: StaticNames, resolvers: HostResolvers) -> None:
+    def __init__(
+        self, tables: Tables, reconciler: Reconciler, static_names: StaticNames, resolvers: HostResolvers
+    ) -> None:
+        self._tables = tables
+        self._reconciler = reconciler
         self._static_names = static_names
-        self._cluster, self._resolvers = cluster, resolvers
+        self._resolvers = resolvers
         self._names = Names()
         # The endpoints whose DNS names need updating. The value is the endpoint's previous record, if any,
         # whose names must be removed.
@@ -58,7 +63,7 @@ class Directory:
         """Note that an endpoint was added, changed or removed."""
         self._due.setdefault(id_, before)
         self._wake.set()
-        if before is not None and id_ not in self._cluster.endpoints:
+        if before is not None and id_ not in self._tables.endpoints:
             self.askers.difference_update(map(text_ip, before.ips))
 
     def use_services(self, services: ServiceNames) -> None:
@@ -81,7 +86,7 @@ class Directory:
 
         Unlike new names, these resolve at once, because the kernel still has the previous daemon's entries.
         """
-        self._due = dict.fromkeys(self._cluster.endpoints)
+        self._due = dict.fromkeys(self._tables.endpoints)
         ids = [*self._due]
         for start in range(0, len(ids), INDEX_BATCH):
             self._index(ids[start : start + INDEX_BATCH])
@@ -92,15 +97,15 @@ class Directory:
         while True:
             await self._wake.wait()
             self._wake = trio.Event()
-            self._index([id_ for id_ in self._due if id_ not in self._cluster.endpoints])
+            self._index([id_ for id_ in self._due if id_ not in self._tables.endpoints])
             due = [*self._due]
-            await self._cluster.reconciler.settled()
+            await self._reconciler.settled()
             self._index(due)
 
     def _index(self, ids: list[EndpointId]) -> None:
         due = [id_ for id_ in ids if id_ in self._due]
         for id_ in due:
-            self._names.put(id_, self._due.pop(id_), self._cluster.endpoints.get(id_))
+            self._names.put(id_, self._due.pop(id_), self._tables.endpoints.get(id_))
         if due:
             self.forget()
 
@@ -137,11 +142,11 @@ class Directory:
         self._cached_bytes += ENTRY_BYTES + size
 
     def _current(self) -> Zone:
+        tables = self._tables
         if self._zone is None:
-            cluster = self._cluster
-            failed = {member.id for member in cluster.members.values() if member.state == State.FAILED}
+            failed = {member.id for member in tables.members.values() if member.state == State.FAILED}
             static, reach = self._static_names, Reach(failed, self._broken)
-            self._zone = Zone(self._names, cluster.endpoints, cluster.networks, static, reach, self._services)
+            self._zone = Zone(self._names, tables.endpoints, tables.networks, static, reach, self._services)
         return self._zone
 
     def client(self, source: str) -> Client | None:
@@ -155,33 +160,33 @@ class Directory:
         """Return the client that has these local endpoints, or None if none of them exists any more."""
         if ids not in self._clients:
             self._charge(0)
-            self._clients[ids] = self._client_with(ids & self._cluster.attachments.keys(), ())
+            self._clients[ids] = self._client_with(ids & self._tables.attachments.keys(), ())
         return self._clients[ids]
 
     def _identify(self, source: str) -> Client | None:
-        cluster = self._cluster
+        tables = self._tables
         if source in HOST_SOURCES:
-            return Client(tuple(sorted(cluster.networks)))
+            return Client(tuple(sorted(tables.networks)))
         ip, local = Address(source, 0).packed, self._local_networks()
-        ids = [id_ for network in local for id_ in self._names.at(network, ip) if id_ in cluster.attachments]
-        ids = [other for id_ in ids for other in cluster.attachments.beside(cluster.attachments[id_])]
+        ids = [id_ for network in local for id_ in self._names.at(network, ip) if id_ in tables.attachments]
+        ids = [other for id_ in ids for other in tables.attachments.beside(tables.attachments[id_])]
         # If no endpoint has the source address (a virtual IP, or a new container), find the client's network
         # by the subnet that contains the address.
-        return self._client_with(ids, (id_ for id_ in local if contains(cluster.networks[id_], ip)))
+        return self._client_with(ids, (id_ for id_ in local if contains(tables.networks[id_], ip)))
 
     def _client_with(self, ids: Collection[EndpointId], otherwise: Iterable[NetworkId]) -> Client | None:
         """Describe the client that has the endpoints ``ids``, or else is on the networks ``otherwise``."""
-        cluster = self._cluster
-        endpoints = [cluster.endpoints[id_] for id_ in ids if id_ in cluster.endpoints]
+        tables = self._tables
+        endpoints = [tables.endpoints[id_] for id_ in ids if id_ in tables.endpoints]
         found = {each.network for each in endpoints} or set(otherwise)
-        networks = tuple(sorted(found & cluster.networks.keys()))
+        networks = tuple(sorted(found & tables.networks.keys()))
         if not networks:
             return None
         namespace = max((pods.namespace_of(each.name) for each in endpoints), default="")
-        searches = not namespace and all(self._searches_first(cluster.attachments[id_]) for id_ in ids)
+        searches = not namespace and all(self._searches_first(tables.attachments[id_]) for id_ in ids)
         search = tuple(f".{domain}" for domain in self._resolvers.search) if searches else ()
         project = max((compose.origin(each.labels).project for each in endpoints), default="")
-        internal = all(cluster.networks[id_].internal for id_ in networks)
+        internal = all(tables.networks[id_].internal for id_ in networks)
         return Client(networks, internal, namespace, search, project)
 
     def _searches_first(self, attachment: Attachment) -> bool:
@@ -203,7 +208,7 @@ class Directory:
                 (id_ in client.networks and not isolates_ports(network))
                 or server in [subnet.gateway for subnet in network.subnets]
                 for id_ in self._local_networks()
-                if contains(network := self._cluster.networks[id_], ip)
+                if contains(network := self._tables.networks[id_], ip)
             )
         return self._reachable[source, server]
 
@@ -214,10 +219,11 @@ class Directory:
     def is_on_network(self, address: str) -> bool:
         """Return whether an address is on a bridge or overlay network that this host's containers use."""
         ip = Address(address.partition("%")[0], 0).packed
-        return any(contains(self._cluster.networks[id_], ip) for id_ in self._local_networks())
+        return any(contains(self._tables.networks[id_], ip) for id_ in self._local_networks())
 
     def _local_networks(self) -> list[NetworkId]:
         """Return the networks that have an endpoint on this host, except LAN networks such as macvlan."""
-        networks = self._cluster.networks
-        used = self._cluster.endpoints.networks_of(self._cluster.me)
+        tables = self._tables
+        networks = tables.networks
+        used = tables.endpoints.networks_of(tables.me)
         return [id_ for id_ in used if id_ in networks and networks[id_].driver not in LAN_DRIVERS]

@@ -62,7 +62,6 @@ class DnsFeature(Feature):
             resolver.forget()
 
         yield Hooks(
-            parts=[resolver],
             index={Kind.RECORD: self.static_names.follow},
             rulesets=[resolver.redirect, resolver.redirect.labels],
             on_record={

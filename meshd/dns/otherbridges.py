@@ -15,9 +15,11 @@ import trio
 
 from meshd.dns.redirect import Redirect
 from meshd.errors import KernelError
+from meshd.kernel.namespace import Namespace
 from meshd.kernel.netlink import netlink
 from meshd.kernel.netlink.watch import RTNLGRP_LINK
-from meshd.runtime.cluster import Cluster
+from meshd.runtime.reconcile import Reconciler
+from meshd.runtime.tables import Tables
 from meshd.state.networks.lan import LAN_DRIVERS
 
 log = structlog.get_logger("meshd.dns")
@@ -29,8 +31,11 @@ REST, REST_MAX_S = 2, 0.1
 class OtherBridges:
     """Finds containers' veths on Docker's own bridges, so that DNS queries from them are redirected too."""
 
-    def __init__(self, cluster: Cluster, redirect: Redirect) -> None:
-        self._cluster, self._redirect = cluster, redirect
+    def __init__(self, tables: Tables, reconciler: Reconciler, kernel: Namespace, redirect: Redirect) -> None:
+        self._tables = tables
+        self._reconciler = reconciler
+        self._kernel = kernel
+        self._redirect = redirect
         self._changed = trio.Event()
 
     def changed(self) -> None:
@@ -76,10 +81,10 @@ class OtherBridges:
 
     async def refresh(self) -> None:
         """Find the containers' veths on other programs' bridges, and redirect the DNS queries from them."""
-        cluster, ports = self._cluster, {}
+        ports = {}
         if veths := set(self._addresses()):
             try:
-                ports = await cluster.reconciler.in_kernel_thread(cluster.kernel.names.other_ports, veths)
+                ports = await self._reconciler.in_kernel_thread(self._kernel.names.other_ports, veths)
             except KernelError as error:
                 log.warning("queries on Docker's bridges are not redirected", error=error.what, seldom=True)
         addresses = self._addresses()
@@ -89,13 +94,13 @@ class OtherBridges:
 
     def _addresses(self) -> dict[str, tuple[bytes, ...]]:
         """Return the addresses of Docker endpoints by veth name, skipping internal and LAN networks."""
-        cluster = self._cluster
+        tables = self._tables
         return {
             attachment.host_if: endpoint.ips
-            for id_, attachment in cluster.attachments.items()
+            for id_, attachment in tables.attachments.items()
             if attachment.owner.startswith("docker/")
-            and (endpoint := cluster.endpoints.get(id_)) is not None
-            and (network := cluster.networks.get(endpoint.network)) is not None
+            and (endpoint := tables.endpoints.get(id_)) is not None
+            and (network := tables.networks.get(endpoint.network)) is not None
             and not network.internal
             and network.driver not in LAN_DRIVERS
         }

@@ -10,7 +10,9 @@ import msgspec
 from meshd.dns.zone import DOMAIN
 from meshd.errors import BadRequest, NotFound
 from meshd.model import ID_BYTES, DnsRecord, Item, Kind
+from meshd.runtime.clock import Clock
 from meshd.runtime.cluster import Cluster
+from meshd.runtime.tables import Tables
 from meshd.state import edits
 from meshd.state.store import Change
 
@@ -35,7 +37,9 @@ async def add(cluster: Cluster, request: RecordRequest) -> tuple[str, bool]:
     item = cluster.store.get(Kind.RECORD, _id(name, ip))
     new = item is None or item.dead
     if new or cluster.may_miss_edits:
-        await cluster.commit([_next(cluster, item, DnsRecord(name=name, ip=ip), dead=False)])
+        await cluster.writer.commit(
+            [_next(cluster, cluster.clock, item, DnsRecord(name=name, ip=ip), dead=False)]
+        )
     return name, new
 
 
@@ -51,11 +55,15 @@ async def remove(cluster: Cluster, said: str, address: str | None = None) -> Non
         for item in cluster.store.live(Kind.RECORD)
         if isinstance(item.body, DnsRecord) and item.body.name == name
     ]
-    meant = [_next(cluster, item, body, dead=True) for item, body in of_name if ip in (None, body.ip)]
+    meant = [
+        _next(cluster, cluster.clock, item, body, dead=True)
+        for item, body in of_name
+        if ip in (None, body.ip)
+    ]
     if not meant:
         what = f"the name {name} has no address {address}" if of_name else f"there is no static name {name}"
         raise NotFound(what, "meshctl dns ls lists them")
-    await cluster.commit(meant)
+    await cluster.writer.commit(meant)
 
 
 def read_name(text: str) -> str:
@@ -81,8 +89,8 @@ def _id(name: str, ip: bytes) -> bytes:
     return hashlib.blake2b(ip + name.encode(), digest_size=ID_BYTES, person=b"meshd record").digest()
 
 
-def _next(cluster: Cluster, before: Item | None, record: DnsRecord, *, dead: bool) -> Item:
-    version = edits.update(before, cluster.me, cluster.wall_ms())
+def _next(tables: Tables, clock: Clock, before: Item | None, record: DnsRecord, *, dead: bool) -> Item:
+    version = edits.update(before, tables.me, clock.wall_ms())
     return edits.building_on(before, Item(Kind.RECORD, _id(record.name, record.ip), version, record, dead))
 
 

@@ -56,13 +56,13 @@ class Resolver:
     def __init__(self, cluster: Cluster, static_names: StaticNames) -> None:
         self._cluster = cluster
         self._resolvers = HostResolvers()
-        self.directory = Directory(cluster, static_names, self._resolvers)
+        self.directory = Directory(cluster, cluster.reconciler, static_names, self._resolvers)
         self._upstream: list[str] = []
         self._udp: UdpServer | None = None
         self._check_now = trio.Event()
         self._refused = Counter(dict.fromkeys(REFUSALS, 0))
         self.redirect = Redirect()
-        self.other_bridges = OtherBridges(cluster, self.redirect)
+        self.other_bridges = OtherBridges(cluster, cluster.reconciler, cluster.kernel, self.redirect)
         # Called with the list of redirected resolvers whenever that list changes.
         self.listeners: list[Callable[[Sequence[str]], None]] = []
         # Finds the proxy in a Docker container. The Docker feature replaces this function.

@@ -28,6 +28,7 @@ from meshd.networks.removal import remove_network
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.clusterlock import ClusterLock
 from meshd.runtime.tables import Tables
+from meshd.runtime.writer import RecordWriter
 from meshd.state.addresses.layout import Layout, parse_address
 from meshd.state.addresses.singles import number, place_of, singles_of
 from meshd.state.networks.docker import (
@@ -121,7 +122,7 @@ async def ensure(cluster: Cluster, cluster_lock: ClusterLock, docker_id: str) ->
     async with cluster.locks.docker:
         if (binding := bound(cluster, docker_id)) is not None:
             asked = _asked(binding)
-            async with creating(cluster, cluster_lock, asked, " ".join(sorted(asked.subnets))):
+            async with creating(cluster_lock, asked, " ".join(sorted(asked.subnets))):
                 item = network_of(cluster, docker_id) or await networks.create_network(cluster, asked)
     if item is None:
         raise NotFound(f"Docker network {docker_id[:SHORT_ID]} was removed in the meantime")
@@ -210,7 +211,7 @@ async def bind(endpoint_ctx: EndpointContext, cluster_lock: ClusterLock, wanted:
             await _keep(cluster, endpoint_ctx, wanted, item, "")
             return item
         asked = read(wanted)
-        async with creating(cluster, cluster_lock, asked, " ".join(sorted(asked.subnets))):
+        async with creating(cluster_lock, asked, " ".join(sorted(asked.subnets))):
             there = with_subnets(cluster, asked.subnets)
             if there is not None:
                 check_fit(networks.facts(there), wanted)
@@ -226,21 +227,21 @@ async def bind(endpoint_ctx: EndpointContext, cluster_lock: ClusterLock, wanted:
         return item
 
 
-async def bind_again(cluster: Cluster, docker_id: str, ip: str) -> None:
+async def bind_again(tables: Tables, writer: RecordWriter, docker_id: str, ip: str) -> None:
     """Rebuild the lost record of a Docker network, if exactly one network contains the address ``ip``.
 
     Raises BadRequest, Unavailable (disk).
     """
-    if not ip or bound(cluster, docker_id) is not None:
+    if not ip or bound(tables, docker_id) is not None:
         return
     address = parse_address(ip)
     found = [
         DockerNetwork(docker_id, id_, facts.name, facts.subnets)
-        for id_, facts in cluster.networks.items()
+        for id_, facts in tables.networks.items()
         if any(address in ipaddress.ip_network(subnet.cidr) for subnet in facts.subnets)
     ]
     if len(found) == 1:
-        await cluster.commit([Item(*_key(docker_id), Version(0, 0, cluster.me), found[0])])
+        await writer.commit([Item(*_key(docker_id), Version(0, 0, tables.me), found[0])])
 
 
 def _already(tables: Tables, docker_id: str) -> Item | None:
@@ -256,7 +257,7 @@ async def _keep(
     facts, layout = networks.facts(item), Layout.of(item)
     kept = [parse_address(ip).packed for ip in wanted.aux if layout.why_reserved(ip) is None]
     for ip in kept:
-        if not reserved.find(cluster, item.id, (ip,)):
+        if not reserved.find(cluster.locks, item.id, (ip,)):
             await reserved.reserve(endpoint_ctx, item, ipaddress.ip_network(ip), ip)
     aux = tuple(sorted({number(layout, ip) for ip in kept}))
     subnets = wanted.subnets or facts.subnets
@@ -267,29 +268,29 @@ async def _keep(
     key = _key(wanted.docker_id)
     before = cluster.store.get(*key)
     counter = before.version.counter + 1 if before is not None else 0
-    await cluster.commit([Item(*key, Version(0, counter, cluster.me), binding)])
+    await cluster.writer.commit([Item(*key, Version(0, counter, cluster.me), binding)])
     for ip in kept:
         reserved.drop(cluster, endpoint_ctx.adoption, item.id, ip)
     keep_aux(cluster, binding)
 
 
-def keep_aux(cluster: Cluster, binding: DockerNetwork) -> None:
+def keep_aux(tables: Tables, binding: DockerNetwork) -> None:
     """Reserve the addresses that Docker keeps for uses other than containers (--aux-address)."""
-    item = _already(cluster, binding.docker_id)
+    item = _already(tables, binding.docker_id)
     if item is None:
         return
     layout, singles = Layout.of(item), singles_of(item.id)
     kept = [(item.id, index, index) for index in binding.aux]
     kept += [(singles, place_of(ip), number(layout, ip)) for ip in binding.aux_ips]
     for network, place, index in kept:
-        if not cluster.usage.of(network).holders.get(place):
-            cluster.usage.reserve(network, place, _aux_id(binding.docker_id, index))
+        if not tables.usage.of(network).holders.get(place):
+            tables.usage.reserve(network, place, _aux_id(binding.docker_id, index))
 
 
-def keep_all_aux(cluster: Cluster) -> None:
+def keep_all_aux(tables: Tables) -> None:
     """Reserve the auxiliary addresses of every Docker network. Call once, at start."""
-    for binding in _all_bound(cluster):
-        keep_aux(cluster, binding)
+    for binding in _all_bound(tables):
+        keep_aux(tables, binding)
 
 
 def _aux_id(docker_id: str, index: int) -> bytes:
@@ -311,7 +312,7 @@ async def unbind(cluster: Cluster, endpoint_ctx: EndpointContext, docker_id: str
             await detach(endpoint_ctx, id_, force=True)
         for index in binding.aux:
             cluster.usage.unreserve(_aux_id(docker_id, index))
-        await cluster.commit([], [_key(docker_id)])
+        await cluster.writer.commit([], [_key(docker_id)])
         if binding.request:
             await _remove(cluster, binding)
 

@@ -29,11 +29,12 @@ from meshd.endpoints.interface import default_routes, routes_inside
 from meshd.endpoints.request import AttachRequest, Requester, check
 from meshd.errors import AddressInUse, BadRequest, InUse, NotFound
 from meshd.http.body import convert, decode
+from meshd.kernel.namespace import Namespace
 from meshd.model import UNKNOWN_NETNS, Endpoint, EndpointId, Item, Network, Subnet, text_id, text_ip, text_mac
 from meshd.networks import networks
 from meshd.plan.recovered import is_recovered
 from meshd.plan.source_routing import has_default_route
-from meshd.runtime.cluster import Cluster
+from meshd.runtime.reconcile import Reconciler
 from meshd.runtime.tables import Tables
 from meshd.state import labels
 from meshd.state.addresses.layout import Layout
@@ -113,7 +114,7 @@ async def create_endpoint(ctx: DockerContext, ask: cnm.CreateEndpoint) -> cnm.Cr
     """Attach a container that is starting or being connected to the network."""
     cluster = ctx.cluster
     given = ask.Interface or cnm.Addresses()
-    await docker.bind_again(cluster, ask.NetworkID, _bare(given.Address or given.AddressIPv6))
+    await docker.bind_again(cluster, cluster.writer, ask.NetworkID, _bare(given.Address or given.AddressIPv6))
     network = await docker.ensure(cluster, ctx.cluster_lock, ask.NetworkID)
     layout = Layout.of(network)
     said: dict[str, object] = {
@@ -184,7 +185,7 @@ def own_options(said: Mapping[str, Any] | None, flag: str, known: Sequence[str])
 
 
 async def _replace(
-    cluster: Cluster,
+    tables: Tables,
     endpoint_ctx: EndpointContext,
     network: Item,
     ips: Iterable[bytes],
@@ -195,8 +196,8 @@ async def _replace(
     Such endpoints are stale: dockerd was killed, and forgot them without deleting them.
     """
     others, mine = docker.owner(ask.NetworkID), docker.owner(ask.NetworkID, ask.EndpointID)
-    for id_ in dict.fromkeys(id_ for ip in ips for id_ in who_has(cluster, network, ip)):
-        attachment = cluster.attachments.get(id_)
+    for id_ in dict.fromkeys(id_ for ip in ips for id_ in who_has(tables, network, ip)):
+        attachment = tables.attachments.get(id_)
         if attachment is not None and attachment.owner.startswith(others) and attachment.owner != mine:
             await detach(endpoint_ctx, id_, force=True)
 
@@ -223,7 +224,9 @@ async def delete_endpoint(ctx: DockerContext, ask: cnm.OfEndpoint) -> cnm.Empty:
     if id_ is None:
         return (
             cnm.Empty()
-            if await _release_put_back(cluster, ctx.endpoint_ctx, ask.NetworkID)
+            if await _release_put_back(
+                cluster, cluster.reconciler, cluster.kernel, ctx.endpoint_ctx, ask.NetworkID
+            )
             else cnm.UNCHANGED
         )
     container = cluster.attachments[id_].container
@@ -236,7 +239,13 @@ async def delete_endpoint(ctx: DockerContext, ask: cnm.OfEndpoint) -> cnm.Empty:
     return cnm.Empty()
 
 
-async def _release_put_back(cluster: Cluster, endpoint_ctx: EndpointContext, docker_network: str) -> bool:
+async def _release_put_back(
+    tables: Tables,
+    reconciler: Reconciler,
+    kernel: Namespace,
+    endpoint_ctx: EndpointContext,
+    docker_network: str,
+) -> bool:
     """Release endpoints whose Docker id is unknown, once Docker has moved their device back to the host.
 
     An endpoint that was rebuilt from the kernel has no Docker id, and one that was restored from a backup may
@@ -245,10 +254,10 @@ async def _release_put_back(cluster: Cluster, endpoint_ctx: EndpointContext, doc
     mine, inherited = docker.owner(docker_network), endpoint_ctx.adoption.inherited
     peers = {
         at.peer_if: id_
-        for id_, at in cluster.attachments.items()
+        for id_, at in tables.attachments.items()
         if is_recovered(at) or (at.owner.startswith(mine) and at.netns_path and inherited.get(id_) == at)
     }
-    back = await cluster.reconciler.in_kernel_thread(cluster.kernel.links_exist, [*peers]) if peers else ()
+    back = await reconciler.in_kernel_thread(kernel.links_exist, [*peers]) if peers else ()
     await release_vanished(endpoint_ctx, [peers[name] for name in back])
     return bool(back)
 
@@ -269,7 +278,7 @@ async def join(ctx: DockerContext, ask: cnm.Join) -> cnm.Joined:
     id_ = live_endpoint(cluster, ask.NetworkID, ask.EndpointID)
     cluster.locks.left.discard(id_)
     cluster.locks.joined.add(id_)
-    await amend.place(cluster, id_, SANDBOX_PREFIX + ask.SandboxKey)
+    await amend.place(cluster, cluster.writer, cluster.locks, id_, SANDBOX_PREFIX + ask.SandboxKey)
     await ctx.dns_proxies.prepare(ask.SandboxKey)
     await ctx.container_names.describe_early(id_, ask.NetworkID, ask.EndpointID)
     live_endpoint(cluster, ask.NetworkID, ask.EndpointID)  # it may have been detached meanwhile
@@ -295,7 +304,7 @@ async def join(ctx: DockerContext, ask: cnm.Join) -> cnm.Joined:
     )
 
 
-def _routes_name_server(cluster: Cluster, resolver: Resolver, id_: EndpointId) -> bool:
+def _routes_name_server(tables: Tables, resolver: Resolver, id_: EndpointId) -> bool:
     """Return whether this endpoint should give its container a route to meshd's name server.
 
     The route goes through the endpoint's IPv4 gateway. It keeps the name server reachable if Docker gives the
@@ -307,11 +316,11 @@ def _routes_name_server(cluster: Cluster, resolver: Resolver, id_: EndpointId) -
     """
     suitable = {
         each
-        for each in {id_, *cluster.attachments.beside(cluster.attachments[id_])} & cluster.endpoints.keys()
-        if (network := cluster.networks.get(cluster.endpoints[each].network)) is not None
+        for each in {id_, *tables.attachments.beside(tables.attachments[id_])} & tables.endpoints.keys()
+        if (network := tables.networks.get(tables.endpoints[each].network)) is not None
         and network.driver not in LAN_DRIVERS
         and has_default_route(network)
-        and any(len(ip) == 4 for ip in cluster.endpoints[each].ips)
+        and any(len(ip) == 4 for ip in tables.endpoints[each].ips)
     }
     return suitable == {id_} and bool(resolver.redirected)
 

@@ -198,7 +198,9 @@ async def _give_up(cluster: Cluster, endpoint_ctx: EndpointContext, item: Item, 
     for id_ in who_has(cluster, item, ip):
         attachment = cluster.attachments.get(id_)
         if attachment is not None and is_recovered(attachment):
-            await release_vanished(endpoint_ctx, await gone(cluster, [id_]))
+            await release_vanished(
+                endpoint_ctx, await gone(cluster, cluster.reconciler, cluster.kernel, cluster.locks, [id_])
+            )
         if attachment is None or not attachment.owner.startswith(f"{binding.OWNER}/"):
             continue
         link = attachment.host_if

@@ -50,13 +50,13 @@ class NetworkSync:
 
     def start_if_due(self) -> None:
         """Start `meshctl docker sync` if it is due."""
-        cluster, now = self._cluster, self._cluster.now()
+        cluster, now = self._cluster, self._cluster.clock.now()
         if not cluster.settings.docker.sync_networks:
             cluster.alarms.clear(OUT_OF_STEP)
             self._due = 0.0
         elif now >= self._due and not self._running and cluster.ready and self._knows_all(now):
             self._running, self._due = True, now + RECHECK_S
-            cluster.background(self._sync)
+            cluster.tasks.background(self._sync)
 
     def _knows_all(self, now: float) -> bool:
         """Return whether this host knows all networks: its records match its peers', or it is alone."""
@@ -78,7 +78,7 @@ class NetworkSync:
             self._retry_s = RETRY_S[0]
         else:
             self._cluster.alarms.report(_alarm(reason, self._cluster.settings.docker.socket))
-            self._due = min(self._due, self._cluster.now() + self._retry_s)
+            self._due = min(self._due, self._cluster.clock.now() + self._retry_s)
             self._retry_s = min(2 * self._retry_s, RETRY_S[1])
         self.start_if_due()  # a network may have changed meanwhile
 

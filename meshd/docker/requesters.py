@@ -78,7 +78,14 @@ class Requesters:
             return Requester(ANONYMOUS, sorted(automatic, key=lambda each: each.index))
         # The container's last endpoint still exists if meshd was down when the container stopped.
         await release_vanished(
-            self._endpoint_ctx, await gone(cluster, cluster.attachments.of_container(container))
+            self._endpoint_ctx,
+            await gone(
+                cluster,
+                cluster.reconciler,
+                cluster.kernel,
+                cluster.locks,
+                cluster.attachments.of_container(container),
+            ),
         )
         own = formers.of(network, container, DOCKER_IFNAME)
         taken = own and not any(map(formers.is_free, own))
@@ -156,7 +163,7 @@ class Requesters:
             return None
         survey = msgspec.json.decode(words[0], type=Survey)
         if removed := self._endpoint_ctx.former_addresses.removed(kept[id_] for id_ in survey.removed):
-            await self._cluster.commit(removed)
+            await self._cluster.writer.commit(removed)
         current = {(each.id, each.saved_ns) for each in survey.starting}
         self._attributed = {key: value for key, value in self._attributed.items() if key in current}
         for each in survey.starting:
@@ -206,7 +213,7 @@ class Requesters:
     async def described(self, container: Sequence[ContainerFacts], endpoints: Sequence[EndpointId]) -> None:
         """Take note of Docker's description of a container. An empty one means that dockerd has answered."""
         if not container:
-            self._cluster.background(self._find_installation)
+            self._cluster.tasks.background(self._find_installation)
         elif container[0].sandbox:
             name = next((each.name for each in container if each.name), "")
             await self._record(endpoints, _reference(container[0].sandbox[0], name))
@@ -229,7 +236,7 @@ class Requesters:
                         attributed.discard(endpoint.network)
             with contextlib.suppress(MeshdError):  # a full disk has its own alarm
                 actual = msgspec.structs.replace(container, automatic=assumed.automatic)
-                await amend.attachment(cluster, id_, container=actual)
+                await amend.attachment(cluster, cluster.writer, cluster.locks, id_, container=actual)
 
     async def _find_installation(self) -> None:
         words = await self._ask("installation")

@@ -12,7 +12,7 @@ from meshd.dns.server import Resolver
 from meshd.dns.zone import Client
 from meshd.docker import binding
 from meshd.model import EndpointId
-from meshd.runtime.cluster import Cluster
+from meshd.runtime.tables import Tables
 from meshd.services.table import ServiceId, ServiceTable, service_id
 from meshd.state.compose import origin
 
@@ -25,7 +25,7 @@ class Holder(NamedTuple):
 
 
 def meshd_answers(
-    cluster: Cluster,
+    tables: Tables,
     resolver: Resolver,
     service_table: ServiceTable,
     caller: Set[EndpointId],
@@ -36,16 +36,16 @@ def meshd_answers(
     """Return whether meshd answers ``name`` for the container with the endpoints ``caller``."""
     if any(each.endpoints == caller for each in holders):
         return False  # a program may look up its own name to bind to the address
-    services = _services(cluster, service_table, client, name)
+    services = _services(tables, service_table, client, name)
     others = [
         each for each in holders if not any(services & service_table.selecting(id_) for id_ in each.endpoints)
     ]
-    owners = [cluster.attachments[id_].owner for id_ in caller if id_ in cluster.attachments]
+    owners = [tables.attachments[id_].owner for id_ in caller if id_ in tables.attachments]
     if not all(any(binding.owner(each.network) in owner for owner in owners) for each in others):
         return False  # the name belongs to a container on one of Docker's own networks
     meant = resolver.directory.meaning(client, name)
-    has_stranger = any(_projects(cluster, each.endpoints) - {client.project} for each in holders)
-    if any(client.project in _projects(cluster, each.endpoints) for each in others):
+    has_stranger = any(_projects(tables, each.endpoints) - {client.project} for each in holders)
+    if any(client.project in _projects(tables, each.endpoints) for each in others):
         return has_stranger  # Docker knows a container of the caller's project that is no backend
     in_project = client.project and any(
         origin(each.labels).project == client.project for each in meant.containers
@@ -53,15 +53,15 @@ def meshd_answers(
     return bool(services or (has_stranger and in_project))
 
 
-def _services(cluster: Cluster, table: ServiceTable, client: Client, name: str) -> set[ServiceId]:
+def _services(tables: Tables, table: ServiceTable, client: Client, name: str) -> set[ServiceId]:
     """Return the services that a client knows as NAME or NAME.NETWORK."""
     return {
         service_id(network, short)
         for network in client.networks
-        for short in (name, name.removesuffix(f".{cluster.networks[network].name.lower()}"))
+        for short in (name, name.removesuffix(f".{tables.networks[network].name.lower()}"))
         if short.isascii() and table.named(network, short)
     }
 
 
-def _projects(cluster: Cluster, ids: Set[EndpointId]) -> set[str]:
-    return {origin(cluster.endpoints[id_].labels).project for id_ in ids if id_ in cluster.endpoints} - {""}
+def _projects(tables: Tables, ids: Set[EndpointId]) -> set[str]:
+    return {origin(tables.endpoints[id_].labels).project for id_ in ids if id_ in tables.endpoints} - {""}

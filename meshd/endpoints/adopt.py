@@ -24,13 +24,16 @@ from meshd.endpoints.context import EndpointContext
 from meshd.endpoints.detach import detach, release
 from meshd.endpoints.records import item_of
 from meshd.endpoints.takeover import take_over
+from meshd.kernel.namespace import Namespace
 from meshd.model import Endpoint, EndpointId, Item, Kind, Network, Released, text_id
 from meshd.networks import networks
 from meshd.networks.adopted import adopt_networks
 from meshd.plan import names, recovered
 from meshd.plan.objects import Link
 from meshd.plan.recovered import RunningEndpoint
+from meshd.runtime.clock import Clock
 from meshd.runtime.cluster import Cluster
+from meshd.runtime.reconcile import Reconciler
 from meshd.runtime.tables import Tables
 
 log = structlog.get_logger()
@@ -43,10 +46,10 @@ def lost(tables: Tables) -> list[EndpointId]:
     return [e for e in tables.endpoints.of(tables.me) if e not in tables.attachments]
 
 
-def undecided(cluster: Cluster, adoption: Adoption) -> bool:
+def undecided(tables: Tables, adoption: Adoption) -> bool:
     """Return whether devices without a record may still be adopted, in which case none may be deleted."""
     on = (each.network for each in adoption.waiting.values())
-    return any(id_ not in cluster.kept or id_ in cluster.networks for id_ in on) or bool(lost(cluster))
+    return any(id_ not in tables.kept or id_ in tables.networks for id_ in on) or bool(lost(tables))
 
 
 async def at_start(ctx: EndpointContext) -> None:
@@ -63,38 +66,45 @@ async def at_start(ctx: EndpointContext) -> None:
     strange = [name for name, link in links.items() if names.alias_whose(link.alias) and name not in plugged]
     if not strange and not any(_is_unknown_bridge(cluster, link) for link in links.values()):
         return
-    await _read(cluster, ctx.adoption, strange)
+    await _read(cluster, cluster.reconciler, cluster.kernel, cluster.clock, ctx.adoption, strange)
     try:
         await _decide(ctx, in_sync=False)
     finally:
         records = _records(cluster, ctx.adoption)
         if not all(_has_ended(records.get(device)) for device in ctx.adoption.waiting):
-            report_waiting(cluster)
+            report_waiting(cluster.alarms)
 
 
-def _is_unknown_bridge(cluster: Cluster, link: Link) -> bool:
-    network = names.alias_network(link.alias, cluster.mark)
-    return network is not None and link.name == names.bridge(network) and network not in cluster.claims
+def _is_unknown_bridge(tables: Tables, link: Link) -> bool:
+    network = names.alias_network(link.alias, tables.mark)
+    return network is not None and link.name == names.bridge(network) and network not in tables.claims
 
 
-async def _read(cluster: Cluster, adoption: Adoption, strange: Sequence[str]) -> None:
+async def _read(
+    tables: Tables,
+    reconciler: Reconciler,
+    kernel: Namespace,
+    clock: Clock,
+    adoption: Adoption,
+    strange: Sequence[str],
+) -> None:
     """Read the networks and running endpoints from the kernel.
 
     ``strange`` names the endpoint devices that have no attachment record. Only their endpoints are read.
     """
-    ask, kernel = cluster.reconciler.in_kernel_thread, cluster.kernel
-    dump = await ask(kernel.dump, cluster.mark)
+    ask = reconciler.in_kernel_thread
+    dump = await ask(kernel.dump, tables.mark)
     ours = dump.ours
     ours.elements = await ask(kernel.held_elements)
     far_ends = {name: await ask(kernel.far_end, name) for name in strange if name in ours.links}
-    running = recovered.running(ours, cluster.mark, far_ends, dump.devices)
+    running = recovered.running(ours, tables.mark, far_ends, dump.devices)
     adoption.waiting = {each.device: each for each in running}
     if adoption.may_be_old:
-        adoption.outdated = {item.id: item.version for _, item in _candidates(cluster, adoption) if item.dead}
-    adoption.networks = recovered.networks(ours, cluster.mark, cluster.me, cluster.wall_ms())
+        adoption.outdated = {item.id: item.version for _, item in _candidates(tables, adoption) if item.dead}
+    adoption.networks = recovered.networks(ours, tables.mark, tables.me, clock.wall_ms())
     tunnelled = {name for name, link in ours.links.items() if recovered.is_tunnelled(link)}
     adoption.encrypted = {each.network for each in running if names.vxlan(each.network) in tunnelled}
-    adoption.knew_others = recovered.knew_others(ours, (facts.vtep for facts in cluster.hosts.values()))
+    adoption.knew_others = recovered.knew_others(ours, (facts.vtep for facts in tables.hosts.values()))
 
 
 async def adopt(ctx: EndpointContext) -> None:
@@ -113,7 +123,7 @@ async def adopt(ctx: EndpointContext) -> None:
     for host in originals.former_identities(cluster):
         for id_ in [*cluster.endpoints.of(host)]:
             await originals.hand_over(cluster, id_)
-    report_outcome(cluster, ctx.adoption)
+    report_outcome(cluster, cluster.alarms, ctx.adoption)
 
 
 def adopt_no_more(cluster: Cluster, adoption: Adoption) -> None:
@@ -134,7 +144,7 @@ async def _decide(ctx: EndpointContext, *, in_sync: bool) -> None:
         cluster, ctx.address_ctx.grant_requests, adoption.networks, alone=alone
     )
     adoption.networks = {}
-    await _drop_ended(cluster, ctx.adoption)
+    await _drop_ended(cluster, cluster.reconciler, cluster.kernel, ctx.adoption)
     due = []
     for each in [*adoption.waiting.values()]:
         network = cluster.networks.get(each.network)
@@ -150,7 +160,7 @@ async def _decide(ctx: EndpointContext, *, in_sync: bool) -> None:
         for each in due:
             await take_over(cluster, ctx.adoption, each, records.get(each.device))
             adoption.waiting.pop(each.device, None)
-    report_outcome(cluster, ctx.adoption)
+    report_outcome(cluster, cluster.alarms, ctx.adoption)
 
 
 def _lacks_subnet(network: Network, found: RunningEndpoint) -> bool:
@@ -166,18 +176,18 @@ def _has_ended(item: Item | None) -> bool:
     return item is not None and item.dead
 
 
-async def _drop_ended(cluster: Cluster, adoption: Adoption) -> None:
+async def _drop_ended(tables: Tables, reconciler: Reconciler, kernel: Namespace, adoption: Adoption) -> None:
     """Remove containers that have exited from the endpoints that await adoption.
 
     If a network has neither a record nor containers, its --host-access endpoint is removed as well.
     """
-    ask, waiting = cluster.reconciler.in_kernel_thread, adoption.waiting
+    ask, waiting = reconciler.in_kernel_thread, adoption.waiting
     for each in [*waiting.values()]:
-        if not each.own and await ask(cluster.kernel.far_end, each.device) is None:
+        if not each.own and await ask(kernel.far_end, each.device) is None:
             waiting.pop(each.device, None)
     used = {each.network for each in waiting.values() if not each.own}
     for each in [*waiting.values()]:
-        if each.network not in used and each.network not in cluster.networks:
+        if each.network not in used and each.network not in tables.networks:
             del waiting[each.device]
 
 
@@ -196,21 +206,21 @@ async def _release_ended(ctx: EndpointContext) -> None:
     )
 
 
-def _candidates(cluster: Cluster, adoption: Adoption) -> Iterator[tuple[str, Item]]:
+def _candidates(tables: Tables, adoption: Adoption) -> Iterator[tuple[str, Item]]:
     """Yield (device name, record) for each record or tombstone that matches an endpoint awaiting adoption."""
     devices = {(each.network, each.id[:ID_START]): each.device for each in adoption.waiting.values()}
     for kind in (Kind.ENDPOINT, Kind.LOCAL_ENDPOINT):
-        for item in cluster.store.all(kind):
+        for item in tables.store.all(kind):
             if isinstance(item.body, Endpoint | Released):
                 device = devices.get((item.body.network, item.id[:ID_START]))
                 if device is not None:
                     yield device, item
 
 
-def _records(cluster: Cluster, adoption: Adoption) -> dict[str, Item]:
+def _records(tables: Tables, adoption: Adoption) -> dict[str, Item]:
     """Map the devices that await adoption to their endpoints' records. A live record beats a tombstone."""
     found, outdated = dict[str, Item](), adoption.outdated
-    for device, item in _candidates(cluster, adoption):
+    for device, item in _candidates(tables, adoption):
         if outdated.get(item.id) != item.version and (device not in found or not item.dead):
             found[device] = item
     return found

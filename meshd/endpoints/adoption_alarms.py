@@ -9,7 +9,8 @@ from meshd.endpoints.adoption import Adoption
 from meshd.model import Endpoint, Network, text_first, text_id
 from meshd.networks import networks
 from meshd.plan import recovered
-from meshd.runtime.cluster import Cluster
+from meshd.runtime.alarms import Alarms
+from meshd.runtime.tables import Tables
 
 log = structlog.get_logger()
 
@@ -20,31 +21,31 @@ CUT_OFF = AlarmKind("cut-off", check="state")
 NAMED_MAX = 4
 
 
-def report_waiting(cluster: Cluster) -> None:
+def report_waiting(alarms: Alarms) -> None:
     """Raise the ADOPTING alarm, which stops the allocation of addresses."""
     why = "this host runs containers that it has no record of, and is asking the other hosts for the records"
     hint = "start any host that is off"
-    cluster.alarms.report(ADOPTING(f"{why}; no endpoint can be added here until that is done", hint))
+    alarms.report(ADOPTING(f"{why}; no endpoint can be added here until that is done", hint))
 
 
-def report_outcome(cluster: Cluster, adoption: Adoption) -> None:
+def report_outcome(tables: Tables, alarms: Alarms, adoption: Adoption) -> None:
     """Raise or clear the alarms about lost names and about networks that no host has a record of."""
     said = []
-    if named := _nameless(cluster, adoption, cluster.networks):
+    if named := _nameless(adoption, tables.networks):
         said.append(f"networks {named} ({networks.NAME_AGAIN})")
-    if named := _nameless(cluster, adoption, cluster.endpoints):
+    if named := _nameless(adoption, tables.endpoints):
         said.append(f"endpoints {named} (a container gets its name back when it is restarted)")
     rebuilt = "records were lost and have been rebuilt from the kernel's state, without names"
-    cluster.alarms.update(ADOPTED, ADOPTED(f"{rebuilt}: {'; '.join(said)}") if said else None)
+    alarms.update(ADOPTED, ADOPTED(f"{rebuilt}: {'; '.join(said)}") if said else None)
     kept = KEPT(
         "containers run on networks or subnets that no host has a record of "
-        f"({text_first(sorted(cluster.kept), NAMED_MAX, text_id)}); their traffic is not interrupted",
+        f"({text_first(sorted(tables.kept), NAMED_MAX, text_id)}); their traffic is not interrupted",
         "start a host that knows these networks, or stop the containers and then recreate the networks",
     )
-    cluster.alarms.update(KEPT, kept if cluster.kept else None)
+    alarms.update(KEPT, kept if tables.kept else None)
 
 
-def _nameless(cluster: Cluster, adoption: Adoption, records: Mapping[bytes, Network | Endpoint]) -> str:
+def _nameless(adoption: Adoption, records: Mapping[bytes, Network | Endpoint]) -> str:
     """List the first few adopted networks or endpoints whose original name is still lost, or return ""."""
     adopted = (id_ for id_ in adoption.written if id_ in records)
     return text_first(
@@ -52,7 +53,7 @@ def _nameless(cluster: Cluster, adoption: Adoption, records: Mapping[bytes, Netw
     )
 
 
-def cut_off(cluster: Cluster, adoption: Adoption, devices: Sequence[str]) -> None:
+def cut_off(alarms: Alarms, adoption: Adoption, devices: Sequence[str]) -> None:
     """Report that container devices without a record were deleted.
 
     An alarm is raised only if this host has lost state. Otherwise the devices are usually left over from an
@@ -61,7 +62,7 @@ def cut_off(cluster: Cluster, adoption: Adoption, devices: Sequence[str]) -> Non
     named = text_first(devices, NAMED_MAX)
     log.warning("deleted container devices that have no record", devices=named)
     if adoption.lost_state:
-        cluster.alarms.report(
+        alarms.report(
             CUT_OFF(
                 "containers have lost their network, because their endpoint or network was removed or "
                 f"their address belongs to another endpoint (devices {named})",

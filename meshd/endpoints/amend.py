@@ -15,21 +15,28 @@ from meshd.plan.changes import ops
 from meshd.plan.publish import Publication, recorded
 from meshd.plan.served import Served
 from meshd.runtime.cluster import Cluster
+from meshd.runtime.locks import Locks
+from meshd.runtime.tables import Tables
+from meshd.runtime.writer import RecordWriter
 
 
-async def place(cluster: Cluster, endpoint_id: EndpointId, netns: str) -> None:
+async def place(
+    tables: Tables, writer: RecordWriter, locks: Locks, endpoint_id: EndpointId, netns: str
+) -> None:
     """Record the namespace into which a local endpoint was moved. Raises Unavailable on a disk error."""
-    await attachment(cluster, endpoint_id, netns_path=netns)
+    await attachment(tables, writer, locks, endpoint_id, netns_path=netns)
 
 
-async def attachment(cluster: Cluster, endpoint_id: EndpointId, **fields: object) -> None:
+async def attachment(
+    tables: Tables, writer: RecordWriter, locks: Locks, endpoint_id: EndpointId, **fields: object
+) -> None:
     """Change fields of a local endpoint's attachment, unless it is detached. Raises Unavailable (disk)."""
-    if (before := cluster.attachments.get(endpoint_id)) is None or _with(before, fields) == before:
+    if (before := tables.attachments.get(endpoint_id)) is None or _with(before, fields) == before:
         return
-    async with cluster.locks.plugging(endpoint_id):
-        item = cluster.store.get(Kind.ATTACHMENT, endpoint_id)
+    async with locks.plugging(endpoint_id):
+        item = tables.store.get(Kind.ATTACHMENT, endpoint_id)
         if item is not None and isinstance(item.body, Attachment) and item.body.owner == before.owner:
-            await cluster.commit([following(cluster, item, _with(item.body, fields))])
+            await writer.commit([following(tables, writer, item, _with(item.body, fields))])
 
 
 def _with(body: Attachment, fields: Mapping[str, object]) -> Attachment:
@@ -50,7 +57,7 @@ async def publish_ports(
     await _amend(cluster, endpoint_id, published=())
     if published and endpoint is not None:
         network = networks.by_id(cluster, endpoint.network)
-        with publish.reserved(cluster, served, published, endpoint_id):
+        with publish.reserved(cluster, cluster.locks, served, published, endpoint_id):
             await publish.check(cluster, network, published)
             await _amend(cluster, endpoint_id, published=texts)
     await cluster.reconciler.settled()
@@ -80,7 +87,9 @@ async def redistribute_ports(cluster: Cluster, ports: Mapping[EndpointId, Sequen
             if texts != item.body.published:
                 changed.append((item, msgspec.structs.replace(item.body, published=texts)))
         if changed:
-            await cluster.commit([following(cluster, item, body) for item, body in changed])
+            await cluster.writer.commit(
+                [following(cluster, cluster.writer, item, body) for item, body in changed]
+            )
     await cluster.reconciler.settled()
 
 
@@ -94,7 +103,7 @@ async def update(cluster: Cluster, endpoint_id: EndpointId, change: Callable[[En
         if item is None or not isinstance(item.body, Endpoint):
             raise NotFound(f"endpoint {text_id(endpoint_id)} is not on this host any more")
         if (changed := change(item.body)) != item.body:
-            await cluster.commit([following(cluster, item, changed)])
+            await cluster.writer.commit([following(cluster, cluster.writer, item, changed)])
 
 
 async def _amend(cluster: Cluster, endpoint_id: EndpointId, **fields: object) -> None:

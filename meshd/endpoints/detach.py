@@ -23,6 +23,8 @@ from meshd.model import HOST_NETNS, Attachment, Endpoint, EndpointId, Item, Key,
 from meshd.plan import names
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.tables import Tables
+from meshd.runtime.tasks import Tasks
+from meshd.runtime.writer import RecordWriter
 from meshd.state.addresses.singles import known_by
 from meshd.state.attachments import place_of
 
@@ -71,7 +73,7 @@ async def detach_all(ctx: EndpointContext, endpoint_ids: Iterable[EndpointId]) -
 async def detach_all_ahead(ctx: EndpointContext, endpoint_ids: Iterable[EndpointId]) -> None:
     """Detach local endpoints in batches, without waiting for the kernel to delete their devices."""
     for some in _turns(ctx.cluster, endpoint_ids):
-        await _ahead(ctx.cluster, partial(_unplug, ctx, some))
+        await _ahead(ctx.cluster.tasks, partial(_unplug, ctx, some))
 
 
 def _turns(tables: Tables, endpoint_ids: Iterable[EndpointId]) -> Iterator[dict[EndpointId, Attachment]]:
@@ -103,7 +105,9 @@ async def _unplug(
         ended()
         await cluster.reconciler.settled()  # the reconciler deletes the links in one batch
         for attachment in mine.values():
-            await delete_link(cluster, attachment.host_if)  # in case the reconciler has not deleted it
+            await delete_link(
+                cluster.reconciler, cluster.kernel, attachment.host_if
+            )  # in case the reconciler has not deleted it
         if any(
             at.host_if.startswith(names.CONTAINER_DEVICE) and lan.may_be_made_for(at.parent)
             for at in mine.values()
@@ -123,10 +127,10 @@ async def detach_ahead(ctx: EndpointContext, endpoint_id: EndpointId) -> bool:
     The kernel takes 20-40 ms to delete a link. If the daemon exits first, the reconciler deletes the link
     after the restart. The interface name in the namespace stays locked until the link is gone.
     """
-    return await _ahead(ctx.cluster, lambda ended: detach(ctx, endpoint_id, ended=ended))
+    return await _ahead(ctx.cluster.tasks, lambda ended: detach(ctx, endpoint_id, ended=ended))
 
 
-async def _ahead(cluster: Cluster, end: Callable[[Callable[[], None]], Awaitable[bool]]) -> bool:
+async def _ahead(tasks: Tasks, end: Callable[[Callable[[], None]], Awaitable[bool]]) -> bool:
     """Run a detach in the background, and return as soon as its tombstones are on disk.
 
     ``end`` performs the detach. It is passed a callback, which it calls once the tombstones are written.
@@ -148,7 +152,7 @@ async def _ahead(cluster: Cluster, end: Callable[[Callable[[], None]], Awaitable
                     raise  # the caller no longer waits for the result, so the error is only logged
                 send.send_nowait(error)
 
-    cluster.background(job)
+    tasks.background(job)
     outcome = await receive.receive()
     if isinstance(outcome, MeshdError):
         raise outcome
@@ -162,19 +166,21 @@ async def release(
     ended = [item for endpoint_id in endpoint_ids if (item := own_item(cluster, endpoint_id)) is not None]
     forget = [Key(Kind.ATTACHMENT, e) for e in endpoint_ids if e in cluster.attachments]
     if ended or forget:
-        tombstones = [_tombstone(cluster, item) for item in ended]
-        formers, replaced = former_addresses.remember(endpoint_ids, cluster.wall_ms())
-        await cluster.commit([*tombstones, *formers], [*forget, *replaced, *_old_local_tombstones(cluster)])
+        tombstones = [_tombstone(cluster, cluster.writer, item) for item in ended]
+        formers, replaced = former_addresses.remember(endpoint_ids, cluster.clock.wall_ms())
+        await cluster.writer.commit(
+            [*tombstones, *formers], [*forget, *replaced, *_old_local_tombstones(cluster)]
+        )
     # An endpoint that was rewritten while its tombstone was being committed needs another tombstone.
     while again := [item for old in ended if (item := own_item(cluster, old.id)) is not None]:
-        await cluster.commit([_tombstone(cluster, item) for item in again])
+        await cluster.writer.commit([_tombstone(cluster, cluster.writer, item) for item in again])
     return bool(ended)
 
 
-def _tombstone(cluster: Cluster, item: Item) -> Item:
+def _tombstone(tables: Tables, writer: RecordWriter, item: Item) -> Item:
     if not isinstance(item.body, Endpoint):
         raise TypeError("not a live endpoint item")
-    return following(cluster, item, Released(item.body.network, known_by(item.body)), dead=True)
+    return following(tables, writer, item, Released(item.body.network, known_by(item.body)), dead=True)
 
 
 def _old_local_tombstones(tables: Tables) -> list[Key]:

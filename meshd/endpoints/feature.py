@@ -29,6 +29,7 @@ from meshd.node.core import ROLLED_BACK
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.hooks import Hooks, Job
 from meshd.runtime.reports import DevicesCutOff
+from meshd.runtime.tables import Tables
 from meshd.state.networks.kubernetes import is_kubernetes
 from meshd.state.store import Change
 
@@ -46,12 +47,15 @@ class EndpointsFeature(Feature):
         resolver: Resolver,
     ) -> None:
         self.cluster = cluster
+        self.tables: Tables = cluster
         self.resolver = resolver
         self.adoption = Adoption()
         self.ctx = EndpointContext(cluster, address_ctx, former_addresses, self.adoption)
         self.propagation = Propagation(cluster)
         self.voided = Voided(cluster)
-        self.stale_flows = staleflows.StaleFlows(cluster, address_ctx.served)
+        self.stale_flows = staleflows.StaleFlows(
+            cluster, cluster.reconciler, cluster.kernel, cluster.tasks, address_ctx.served
+        )
         self.listings = views.Listings(partial(views.endpoints, cluster, resolver))
 
     def hooks(self) -> Iterator[Hooks]:
@@ -66,18 +70,18 @@ class EndpointsFeature(Feature):
             if any(
                 isinstance(each, Network) and is_kubernetes(each) for each in (change.body, change.former)
             ):
-                cluster.background(hostaccess.follow, self.ctx, change.key.id)
+                cluster.tasks.background(hostaccess.follow, self.ctx, change.key.id)
 
         def endpoint_changed(change: Change) -> None:
             self.stale_flows.changed(change)
             if change.body is None and isinstance(change.former, Endpoint):
-                cluster.background(_endpoint_gone, self.ctx, change.former.network)
+                cluster.tasks.background(_endpoint_gone, self.ctx, change.former.network)
 
         async def check_orphans() -> None:
             cluster.alarms.update(PARENT_GONE, await orphans.look())
 
         async def check_sockets() -> None:
-            cluster.alarms.update(SHADOWED, await shadowed(cluster))
+            cluster.alarms.update(SHADOWED, await shadowed(cluster, cluster.reconciler, cluster.kernel))
 
         async def recover() -> None:
             # First rewrite the records of running endpoints that this host's floor has voided. Otherwise
@@ -94,20 +98,23 @@ class EndpointsFeature(Feature):
             },
             on_event={
                 Alarm: alarm_raised,
-                DevicesCutOff: lambda event: cut_off(cluster, adoption, event.devices),
+                DevicesCutOff: lambda event: cut_off(cluster.alarms, adoption, event.devices),
             },
-            on_message={RowsAsk: cluster.in_background(propagation.asked), RowsTold: propagation.told},
+            on_message={RowsAsk: cluster.tasks.in_background(propagation.asked), RowsTold: propagation.told},
             blocks_deletions=[lambda: bool(self.voided.records) or undecided(cluster, adoption)],
             jobs=[
-                Job(lambda: release_vanished(self.ctx, cluster.reconciler.vanished(cluster.now()))),
+                Job(lambda: release_vanished(self.ctx, cluster.reconciler.vanished(cluster.clock.now()))),
                 Job(abandoned.release),
                 Job(self.stale_flows.delete, every_s=staleflows.EVERY_S),
                 Job(check_orphans),
                 Job(partial(inherited.refresh_all, cluster)),
-                Job(lambda: reserved.expire(cluster, adoption, cluster.now())),
+                Job(lambda: reserved.expire(cluster, adoption, cluster.clock.now())),
                 Job(recover, needs_sync=True),
-                Job(cluster.collect_tombstones),
-                Job(NeighbourWatch(cluster).check, every_s=UNDERLAY_CHECK_S),
+                Job(cluster.writer.collect_tombstones),
+                Job(
+                    NeighbourWatch(cluster, cluster.reconciler, cluster.kernel, cluster.alarms).check,
+                    every_s=UNDERLAY_CHECK_S,
+                ),
                 Job(check_sockets, every_s=UNDERLAY_CHECK_S),
                 Job(partial(hostaccess.keep_all, self.ctx)),
             ],
@@ -121,7 +128,7 @@ async def _endpoint_gone(ctx: EndpointContext, network: NetworkId) -> None:
     left, this releases this host's --host-access endpoint, except on a Kubernetes network.
     """
     cluster = ctx.cluster
-    await on_endpoint_gone(cluster, network)
+    await on_endpoint_gone(cluster, cluster.writer, cluster.node, network)
     item = cluster.store.get(Kind.NETWORK, network)
     if item is not None and not item.dead:
-        cluster.background(hostaccess.keep, ctx, item)
+        cluster.tasks.background(hostaccess.keep, ctx, item)

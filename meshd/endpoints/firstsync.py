@@ -10,7 +10,10 @@ import trio
 from meshd.errors import Unavailable
 from meshd.model import Item
 from meshd.networks import networks, peer_waits
-from meshd.runtime.cluster import Cluster
+from meshd.node import Node
+from meshd.runtime.clock import Clock
+from meshd.runtime.gossip import Gossip
+from meshd.runtime.tables import Tables
 from meshd.swim.members import State
 
 FIRST_SYNC_S = 20.0  # less than the 30 s for which Docker waits for a driver
@@ -18,7 +21,7 @@ AFTER_REBOOT_S = 10.0
 STEP_S = 0.02
 
 
-async def wait(cluster: Cluster, network: Item) -> None:
+async def wait(tables: Tables, node: Node, gossip: Gossip, clock: Clock, network: Item) -> None:
     """Wait until this host may attach an endpoint to ``network``.
 
     Raises Unavailable if this host is new and cannot get the cluster's records. A rebooted host waits
@@ -26,14 +29,13 @@ async def wait(cluster: Cluster, network: Item) -> None:
     """
     if networks.is_local(network):
         return
-    if not cluster.node.freshness.incomplete:
-        await _after_reboot(cluster)
-    elif networks.facts(network).creator != cluster.me:
-        await _first_sync(cluster, networks.facts(network).name)
+    if not node.freshness.incomplete:
+        await _after_reboot(node, gossip, clock)
+    elif networks.facts(network).creator != tables.me:
+        await _first_sync(node, networks.facts(network).name)
 
 
-async def _first_sync(cluster: Cluster, network: str) -> None:
-    node = cluster.node
+async def _first_sync(node: Node, network: str) -> None:
     with trio.move_on_after(FIRST_SYNC_S):
         # The node syncs by itself: when it meets a peer, and again while their digests differ.
         while node.freshness.incomplete and any(each.state != State.FAILED for each in node.others()):  # noqa: ASYNC110
@@ -46,10 +48,9 @@ async def _first_sync(cluster: Cluster, network: str) -> None:
         )
 
 
-async def _after_reboot(cluster: Cluster) -> None:
-    node = cluster.node
+async def _after_reboot(node: Node, gossip: Gossip, clock: Clock) -> None:
     with trio.move_on_after(AFTER_REBOOT_S):
         while node.agreed_at == -math.inf:
-            awaited = await peer_waits.unchecked(cluster)
+            awaited = await peer_waits.unchecked(node, gossip, clock)
             if node.heard_at == -math.inf or all(member.state != State.ALIVE for member in awaited):
                 return

@@ -28,7 +28,9 @@ from meshd.networks import encryption, networks
 from meshd.plan import names
 from meshd.plan.host.parents import Parent
 from meshd.runtime.cluster import Cluster
+from meshd.runtime.locks import Locks
 from meshd.runtime.tables import Tables
+from meshd.runtime.writer import RecordWriter
 from meshd.state.addresses.layout import Layout
 from meshd.state.addresses.singles import Allotted
 from meshd.state.networks.kubernetes import is_kubernetes
@@ -46,9 +48,9 @@ async def keep(ctx: EndpointContext, network: Item) -> None:
     if not networks.facts(network).host_access:
         return
     async with cluster.locks.hosting(network.id):
-        mine, others = _here(cluster, network.id)
+        mine, others = _here(cluster, cluster.locks, network.id)
         permanent = _is_permanent(cluster, network.id)
-        if mine is None and not cluster.allocation_stopped:
+        if mine is None and not cluster.alarms.allocation_stopped:
             if others:
                 await _create(ctx, network)
             elif permanent and not _may_be_adopted(cluster, ctx.adoption, network.id):
@@ -60,7 +62,7 @@ async def keep(ctx: EndpointContext, network: Item) -> None:
                 await cluster.reconciler.settled()
                 await lan.sweep(cluster, ctx.adoption)
         elif mine is not None and cluster.endpoints[mine].ifname != _device(network):
-            await _rename(cluster, network, mine)
+            await _rename(cluster, cluster.writer, network, mine)
 
 
 async def follow(ctx: EndpointContext, network_id: NetworkId) -> None:
@@ -71,7 +73,7 @@ async def follow(ctx: EndpointContext, network_id: NetworkId) -> None:
         return
     async with cluster.locks.hosting(network_id):
         item = cluster.store.get(Kind.NETWORK, network_id)
-        mine, others = _here(cluster, network_id)
+        mine, others = _here(cluster, cluster.locks, network_id)
         if item is not None and item.dead and mine is not None and not others:
             await release(cluster, ctx.former_addresses, [mine])
 
@@ -118,29 +120,31 @@ def _may_be_adopted(cluster: Cluster, adoption: Adoption, network_id: NetworkId)
     )
 
 
-async def _rename(cluster: Cluster, network: Item, id_: EndpointId) -> None:
+async def _rename(tables: Tables, writer: RecordWriter, network: Item, id_: EndpointId) -> None:
     """Write the current name of the --host-access device to records that an earlier version created.
 
     The reconciler then renames the device.
     """
     name = _device(network)
-    told, plugged = item_of(cluster, id_), cluster.store.get(Kind.ATTACHMENT, id_)
+    told, plugged = item_of(tables, id_), tables.store.get(Kind.ATTACHMENT, id_)
     if told is None or plugged is None:
         return
-    endpoint = msgspec.structs.replace(cluster.endpoints[id_], ifname=name)
-    attachment = msgspec.structs.replace(cluster.attachments[id_], ifname=name, peer_if=name)
-    await cluster.commit([following(cluster, told, endpoint), following(cluster, plugged, attachment)])
+    endpoint = msgspec.structs.replace(tables.endpoints[id_], ifname=name)
+    attachment = msgspec.structs.replace(tables.attachments[id_], ifname=name, peer_if=name)
+    await writer.commit(
+        [following(tables, writer, told, endpoint), following(tables, writer, plugged, attachment)]
+    )
 
 
-def _here(cluster: Cluster, network_id: bytes) -> tuple[EndpointId | None, bool]:
+def _here(tables: Tables, locks: Locks, network_id: bytes) -> tuple[EndpointId | None, bool]:
     """Return this host's --host-access endpoint on a network, or None, and a flag.
 
     The flag is true if another local endpoint of the network exists or is being attached.
     """
-    here = cluster.endpoints.at(network_id, cluster.me)
-    mine = next(iter(here & cluster.attachments.hosts_own()), None)
-    others = any(id_ != mine and id_ in cluster.attachments for id_ in here)
-    return mine, others or cluster.locks.is_attaching(network_id)
+    here = tables.endpoints.at(network_id, tables.me)
+    mine = next(iter(here & tables.attachments.hosts_own()), None)
+    others = any(id_ != mine and id_ in tables.attachments for id_ in here)
+    return mine, others or locks.is_attaching(network_id)
 
 
 def own_name(tables: Tables) -> str:
@@ -155,7 +159,9 @@ def _device(network: Item) -> str:
 
 async def _create(ctx: EndpointContext, network: Item) -> None:
     """Allocate an address and record this host's --host-access endpoint. The reconciler adds the device."""
-    to = Recipient(ctx.address_ctx, network, Layout.of(network), fresh_endpoint_id(ctx.cluster))
+    to = Recipient(
+        ctx.address_ctx, network, Layout.of(network), fresh_endpoint_id(ctx.cluster, ctx.cluster.entropy)
+    )
     if networks.facts(network).driver not in LAN_DRIVERS:
         await _write(to, await per_family.allot(to))
         return
@@ -165,7 +171,7 @@ async def _create(ctx: EndpointContext, network: Item) -> None:
 
 async def _write(to: Recipient, allotted: Allotted, parent: Parent | None = None) -> None:
     cluster, network, id_ = to.cluster, to.network, to.endpoint
-    name, now, mac = _device(network), cluster.wall_ms(), names.endpoint_mac(id_)
+    name, now, mac = _device(network), cluster.clock.wall_ms(), names.endpoint_mac(id_)
     host = own_name(cluster)
     endpoint = Endpoint(
         network.id, cluster.me, host, allotted.index, allotted.ips, mac, ifname=name, created_ms=now
@@ -174,9 +180,9 @@ async def _write(to: Recipient, allotted: Allotted, parent: Parent | None = None
     if parent is not None:
         endpoint = inherited.applied(endpoint, networks.facts(network), parent)
         attachment = msgspec.structs.replace(attachment, host_if=name, parent=parent.name)
-    item = first_item(cluster, id_, endpoint, local=False)
+    item = first_item(cluster, cluster.writer, id_, endpoint, local=False)
     try:
-        await cluster.commit([item, Item(Kind.ATTACHMENT, id_, item.version, attachment)])
+        await cluster.writer.commit([item, Item(Kind.ATTACHMENT, id_, item.version, attachment)])
     except BaseException:
         if id_ not in cluster.endpoints:
             cluster.usage.unreserve(id_)

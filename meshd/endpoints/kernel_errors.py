@@ -6,11 +6,13 @@ from collections.abc import Iterator
 import structlog
 
 from meshd.errors import KernelError, MeshdError
+from meshd.kernel.namespace import Namespace
 from meshd.model import Attachment, Item
 from meshd.networks import networks, vxlans
 from meshd.plan import names
 from meshd.plan.changes import ops
 from meshd.runtime.cluster import Cluster
+from meshd.runtime.reconcile import Reconciler
 
 log = structlog.get_logger("meshd.endpoints")
 
@@ -20,9 +22,11 @@ IPV6_OFF_HINT = (
 )
 
 
-def refusals(cluster: Cluster, network: Item, attachment: Attachment) -> Iterator[tuple[ops.Op, KernelError]]:
+def refusals(
+    reconciler: Reconciler, network: Item, attachment: Attachment
+) -> Iterator[tuple[ops.Op, KernelError]]:
     """Yield the failed kernel operations that affect a local endpoint's devices or nftables set elements."""
-    failures = cluster.reconciler.failures()
+    failures = reconciler.failures()
     if not failures:
         return
     bridge = names.bridge(network.id)
@@ -48,16 +52,18 @@ def device_of(op: ops.Op) -> str | None:
 async def explained(cluster: Cluster, network: Item, op: ops.Op, error: KernelError) -> MeshdError:
     """Add the cause or remedy to a kernel error about a VXLAN conflict or disabled IPv6."""
     if device_of(op) == names.vxlan(network.id):
-        return await vxlans.explain(cluster, networks.facts(network), error)
+        return await vxlans.explain(
+            cluster, cluster.settings, cluster.reconciler, cluster.kernel, networks.facts(network), error
+        )
     # EACCES means that IPv6 is disabled on the device (Linux: net/ipv6/addrconf.c, addrconf_add_dev).
     if isinstance(op, ops.PutAddr) and error.errno == errno.EACCES:
         return KernelError(error.what, IPV6_OFF_HINT, errno=error.errno)
     return error
 
 
-async def delete_link(cluster: Cluster, name: str) -> None:
+async def delete_link(reconciler: Reconciler, kernel: Namespace, name: str) -> None:
     """Delete a link. If that fails, log it and leave the stale link for the reconciler to retry."""
     try:
-        await cluster.reconciler.in_kernel_thread(cluster.kernel.delete_link, name)
+        await reconciler.in_kernel_thread(kernel.delete_link, name)
     except MeshdError as error:
         log.warning("could not delete link, will retry", link=name, error=error.what, seldom=True)

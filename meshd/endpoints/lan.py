@@ -23,12 +23,16 @@ from meshd.endpoints.kernel_errors import delete_link
 from meshd.endpoints.request import Attached
 from meshd.errors import BadRequest, Conflict, InUse, MeshdError
 from meshd.kernel.devices.lan import ContainerDevice
+from meshd.kernel.namespace import Namespace
 from meshd.model import ID_BYTES, EndpointId, Item, Network, NetworkId, text_ip, text_mac
 from meshd.networks import networks
 from meshd.plan import names
 from meshd.plan.host import parents
 from meshd.plan.host.parents import OtherNetwork, Parent, ParentRequest
 from meshd.runtime.cluster import Cluster
+from meshd.runtime.locks import Locks
+from meshd.runtime.reconcile import Reconciler
+from meshd.runtime.tables import Tables
 from meshd.state.addresses.singles import Allotted
 from meshd.state.networks.lan import LAN_DRIVERS, article, mode_of, parent_of, shares_parents_mac, vlan_of
 
@@ -70,10 +74,10 @@ async def place(
         what = f"mac: endpoints of {article(facts.driver)} network in mode {mode_of(facts)}"
         raise BadRequest(f"{what} use their parent's MAC address", "omit --mac")
     async with cluster.locks.lan:
-        parent = await _parent(cluster, network)
+        parent = await _parent(cluster, cluster.reconciler, cluster.kernel, network)
         cluster.locks.parents[parent.name] += 1
     try:
-        await _check_mode(cluster, facts, parent)
+        await _check_mode(cluster.reconciler, cluster.kernel, facts, parent)
         async with _link_local(cluster, parent, facts) as ready:
             warnings = [*parents.warnings(ready, facts)]
             for line in warnings:
@@ -90,20 +94,20 @@ async def place(
     cluster.locks.parents[parent.name] -= 1
 
 
-async def _parent(cluster: Cluster, network: Item) -> Parent:
+async def _parent(tables: Tables, reconciler: Reconciler, kernel: Namespace, network: Item) -> Parent:
     """Read and check the parent interface, first creating it if it is a missing VLAN sub-interface."""
     facts = networks.facts(network)
-    parent = await _read(cluster, parent_of(facts))
+    parent = await _read(reconciler, kernel, parent_of(facts))
     vlan = vlan_of(parent.name) if parent.missing else None
     if vlan is not None:
-        carrier = await _read(cluster, vlan[0])
+        carrier = await _read(reconciler, kernel, vlan[0])
         parents.check_carrier(carrier, facts.name, parent.name)
-        await _create_vlan(cluster, network.id, parent.name, carrier, vlan[1])
+        await _create_vlan(tables, reconciler, kernel, network.id, parent.name, carrier, vlan[1])
     try:
         if vlan is not None:
-            parent = await _read(cluster, parent.name)
-        lost = cluster.reconciler.orphans().keys()
-        using = await _users(cluster, parent.name, but=lost)
+            parent = await _read(reconciler, kernel, parent.name)
+        lost = reconciler.orphans().keys()
+        using = await _users(tables, reconciler, kernel, parent.name, but=lost)
         others = [
             OtherNetwork(o.name, o.driver, mode_of(o)) for user, o in using.items() if user != network.id
         ]
@@ -111,26 +115,34 @@ async def _parent(cluster: Cluster, network: Item) -> Parent:
             parents.check(ParentRequest(facts, parent, others, network.id in using))
         # Name the parent's endpoints, so that those of dead containers get released.
         except Conflict as error:
-            there = cluster.attachments.on(parent.name) - lost
+            there = tables.attachments.on(parent.name) - lost
             raise InUse(error.what, error.hint, there) from None
     except BaseException:
         if vlan is not None:
             with trio.CancelScope(shield=True):
-                await delete_link(cluster, parent.name)
+                await delete_link(reconciler, kernel, parent.name)
         raise
     return parent
 
 
-async def _create_vlan(cluster: Cluster, network: NetworkId, name: str, carrier: Parent, number: int) -> None:
-    make, alias = cluster.kernel.lan.make_vlan, names.alias(cluster.mark, network)
-    await cluster.reconciler.in_kernel_thread(make, name, carrier.index, number, alias)
+async def _create_vlan(
+    tables: Tables,
+    reconciler: Reconciler,
+    kernel: Namespace,
+    network: NetworkId,
+    name: str,
+    carrier: Parent,
+    number: int,
+) -> None:
+    make, alias = kernel.lan.make_vlan, names.alias(tables.mark, network)
+    await reconciler.in_kernel_thread(make, name, carrier.index, number, alias)
 
 
-async def _check_mode(cluster: Cluster, facts: Network, parent: Parent) -> None:
+async def _check_mode(reconciler: Reconciler, kernel: Namespace, facts: Network, parent: Parent) -> None:
     """Raise Conflict if a new ipvlan could change the mode of the parent's existing ipvlans."""
 
     async def conflict() -> tuple[str, str] | None:
-        found = await cluster.reconciler.in_kernel_thread(cluster.kernel.lan.ipvlan_on, parent.index)
+        found = await reconciler.in_kernel_thread(kernel.lan.ipvlan_on, parent.index)
         return parents.mode_conflict(parent.name, mode_of(facts), found)
 
     if facts.driver == "ipvlan" and (refusal := await _lasting(conflict)):
@@ -156,23 +168,23 @@ async def _link_local(cluster: Cluster, parent: Parent, facts: Network) -> Async
     them. They get a temporary link-local address until the ``with`` block ends.
     """
     if not parents.has_ipv6(facts) or not _is_own_vlan(cluster, parent):
-        yield await _heard(cluster, parent, facts)
+        yield await _heard(cluster.reconciler, cluster.kernel, parent, facts)
         return
     kernel, ip = cluster.reconciler.in_kernel_thread, LINK_LOCAL + cluster.entropy(8)
     try:
         await kernel(cluster.kernel.lan.add_link_local, parent.index, ip)
-        seen = await _read(cluster, parent.name)
+        seen = await _read(cluster.reconciler, cluster.kernel, parent.name)
         yield parent if seen.missing else seen
     finally:
         with trio.CancelScope(shield=True):
             await kernel(cluster.kernel.lan.remove_link_local, parent.index, ip)
 
 
-def _is_own_vlan(cluster: Cluster, device: Parent) -> bool:
-    return device.kind == "vlan" and names.alias_network(device.alias, cluster.mark) is not None
+def _is_own_vlan(tables: Tables, device: Parent) -> bool:
+    return device.kind == "vlan" and names.alias_network(device.alias, tables.mark) is not None
 
 
-async def _heard(cluster: Cluster, parent: Parent, facts: Network) -> Parent:
+async def _heard(reconciler: Reconciler, kernel: Namespace, parent: Parent, facts: Network) -> Parent:
     """Wait up to SOLICITS_WAIT_S until the parent can send IPv6 probes, and return its current state.
 
     A NIC that has just come up cannot send neighbour solicitations yet.
@@ -180,33 +192,38 @@ async def _heard(cluster: Cluster, parent: Parent, facts: Network) -> Parent:
     with trio.move_on_after(SOLICITS_WAIT_S):
         while parent.solicits == "soon" and parents.has_ipv6(facts):
             await trio.sleep(PROBE_POLL_S)
-            seen = await _read(cluster, parent.name)
+            seen = await _read(reconciler, kernel, parent.name)
             if seen.missing:
                 break
             parent = seen
     return parent
 
 
-async def _read(cluster: Cluster, name: str | None) -> Parent:
-    return await cluster.reconciler.in_kernel_thread(cluster.kernel.lan.parent, name)
+async def _read(reconciler: Reconciler, kernel: Namespace, name: str | None) -> Parent:
+    return await reconciler.in_kernel_thread(kernel.lan.parent, name)
 
 
 async def users(cluster: Cluster, parent: str) -> list[str]:
     """Return the names of the networks that have local endpoints on a parent. Raises KernelError."""
-    return sorted(network.name for network in (await _users(cluster, parent)).values())
+    return sorted(
+        network.name
+        for network in (await _users(cluster, cluster.reconciler, cluster.kernel, parent)).values()
+    )
 
 
-async def _users(cluster: Cluster, parent: str, but: Set[EndpointId] = frozenset()) -> dict[bytes, Network]:
+async def _users(
+    tables: Tables, reconciler: Reconciler, kernel: Namespace, parent: str, but: Set[EndpointId] = frozenset()
+) -> dict[bytes, Network]:
     """Return the networks that have local endpoints on a parent interface, ignoring those in ``but``."""
-    noted, unnoted = cluster.attachments.on(parent), cluster.attachments.on("")
+    noted, unnoted = tables.attachments.on(parent), tables.attachments.on("")
     found: dict[bytes, Network] = {}
-    for network_id in cluster.endpoints.networks_of(cluster.me):
-        other = cluster.networks.get(network_id)
+    for network_id in tables.endpoints.networks_of(tables.me):
+        other = tables.networks.get(network_id)
         if other is None or other.driver not in LAN_DRIVERS:
             continue
-        here = cluster.endpoints.at(network_id, cluster.me)
+        here = tables.endpoints.at(network_id, tables.me)
         if _any(here, noted, but) or (
-            _any(here, unnoted, but) and await _named_or_default(cluster, other) == parent
+            _any(here, unnoted, but) and await _named_or_default(reconciler, kernel, other) == parent
         ):
             found[network_id] = other
     return found
@@ -243,7 +260,7 @@ async def claim(to: Recipient, wanted: tuple[bytes, ...], parent: Parent, *, alo
             keeper = cluster.entropy(ID_BYTES)
             passed_over.append(keeper)
             cluster.usage.reserve(network.id, allotted.index, keeper)
-            cluster.usage.rest(network.id, allotted.index, cluster.now())
+            cluster.usage.rest(network.id, allotted.index, cluster.clock.now())
     finally:
         for keeper in passed_over:
             cluster.usage.unreserve(keeper)
@@ -284,13 +301,13 @@ def _any(here: Set[EndpointId], there: Set[EndpointId], but: Set[EndpointId]) ->
     return bool((here & there) - but) if but else not here.isdisjoint(there)
 
 
-async def _named_or_default(cluster: Cluster, network: Network) -> str:
+async def _named_or_default(reconciler: Reconciler, kernel: Namespace, network: Network) -> str:
     """Return the name of a network's configured parent interface, or else of this host's default parent.
 
     This is needed for attachments from earlier versions, which did not record the parent.
     """
     try:
-        return parent_of(network) or (await _read(cluster, None)).name
+        return parent_of(network) or (await _read(reconciler, kernel, None)).name
     except MeshdError:
         return ""
 
@@ -315,37 +332,37 @@ async def create(
     with cluster.reconciler.making(host_if):
         async with cluster.locks.lan:
             # Check the mode again: another ipvlan may have appeared while the address was being allocated.
-            await _check_mode(cluster, facts, where.parent)
+            await _check_mode(cluster.reconciler, cluster.kernel, facts, where.parent)
             await cluster.reconciler.in_kernel_thread(cluster.kernel.lan.make_container_device, device)
         try:
-            await cluster.commit(records())
+            await cluster.writer.commit(records())
         except BaseException:
             with trio.CancelScope(shield=True):
-                await delete_link(cluster, host_if)
+                await delete_link(cluster.reconciler, cluster.kernel, host_if)
             raise
         finally:
             cluster.reconciler.changed(endpoint.network.id, endpoint.id)
 
 
-async def tend(cluster: Cluster) -> None:
+async def tend(tables: Tables, reconciler: Reconciler, kernel: Namespace, locks: Locks) -> None:
     """Recreate the VLAN sub-interfaces that local endpoints use, once the NIC beneath them is back.
 
     Call periodically.
     """
-    for network_id in cluster.endpoints.networks_of(cluster.me):
-        facts = cluster.networks.get(network_id)
+    for network_id in tables.endpoints.networks_of(tables.me):
+        facts = tables.networks.get(network_id)
         parent = parent_of(facts) if facts is not None and facts.driver in LAN_DRIVERS else None
         vlan = vlan_of(parent) if parent is not None else None
-        if parent is None or vlan is None or not cluster.endpoints.at(network_id, cluster.me):
+        if parent is None or vlan is None or not tables.endpoints.at(network_id, tables.me):
             continue
-        async with cluster.locks.lan:
+        async with locks.lan:
             try:
-                if not (await _read(cluster, parent)).missing:
+                if not (await _read(reconciler, kernel, parent)).missing:
                     continue
-                carrier = await _read(cluster, vlan[0])
+                carrier = await _read(reconciler, kernel, vlan[0])
                 if carrier.missing or not carrier.up:
                     continue
-                await _create_vlan(cluster, network_id, parent, carrier, vlan[1])
+                await _create_vlan(tables, reconciler, kernel, network_id, parent, carrier, vlan[1])
                 log.info("VLAN sub-interface recreated", link=parent)
             except MeshdError as error:
                 log.warning(
@@ -371,9 +388,9 @@ async def sweep(cluster: Cluster, adoption: Adoption) -> None:
             found = await cluster.reconciler.in_kernel_thread(cluster.kernel.lan.vlans, cluster.mark)
             for name in found:
                 wanted = cluster.locks.parents[name] or adoption.waits_on(name)
-                if wanted or await _users(cluster, name):
+                if wanted or await _users(cluster, cluster.reconciler, cluster.kernel, name):
                     continue
-                device = await _read(cluster, name)
+                device = await _read(cluster.reconciler, cluster.kernel, name)
                 addresses = map(ipaddress.ip_interface, device.addresses)
                 addressed = any(each.version == 4 or not each.is_link_local for each in addresses)
                 if device.missing or device.master or addressed:
@@ -382,6 +399,6 @@ async def sweep(cluster: Cluster, adoption: Adoption) -> None:
                 if upper := await _lasting(partial(kernel, dependent, device.index)):
                     log.info("VLAN sub-interface kept", link=name, carries=str(upper), seldom=True)
                 else:
-                    await delete_link(cluster, name)
+                    await delete_link(cluster.reconciler, cluster.kernel, name)
         except MeshdError as error:
             log.warning("could not check VLAN sub-interfaces", error=error.what, seldom=True)

@@ -12,8 +12,10 @@ from meshd import shell
 from meshd.alarms import Alarm, AlarmKind
 from meshd.errors import Unavailable
 from meshd.kernel.host.neighlimits import NeighLimit
+from meshd.kernel.namespace import Namespace
 from meshd.model import NetworkId
-from meshd.runtime.cluster import Cluster
+from meshd.runtime.alarms import Alarms
+from meshd.runtime.reconcile import Reconciler
 from meshd.runtime.tables import Tables
 from meshd.state.networks.lan import LAN_DRIVERS
 
@@ -81,19 +83,23 @@ def neighbour_alarm(
 class NeighbourWatch:
     """Compares the kernel's neighbour table limits with the number of entries that this host needs."""
 
-    def __init__(self, cluster: Cluster) -> None:
-        self._cluster = cluster
+    def __init__(self, tables: Tables, reconciler: Reconciler, kernel: Namespace, alarms: Alarms) -> None:
+        self._tables = tables
+        self._reconciler = reconciler
+        self._kernel = kernel
+        self._alarms = alarms
         # The kernel's limits and overflow counters at the first check, or when a limit was last raised.
         self._before: dict[int, NeighLimit] = {}
         self._limits: dict[int, NeighLimit] = {}  # the kernel's limits at the previous check
 
     async def check(self) -> None:
         """Raise or clear the alarm about too small neighbour tables. Call periodically."""
-        cluster = self._cluster
-        limits = await cluster.reconciler.in_kernel_thread(cluster.kernel.neighbour_limits)
+        limits = await self._reconciler.in_kernel_thread(self._kernel.neighbour_limits)
         for family, limit in limits.items():
             # Overflows from before the operator raised the limit say nothing about the new limit.
             if family not in self._before or limit.most > self._limits[family].most:
                 self._before[family] = limit
         self._limits |= limits
-        cluster.alarms.update(NEIGHBOURS, neighbour_alarm(neighbours_needed(cluster), limits, self._before))
+        self._alarms.update(
+            NEIGHBOURS, neighbour_alarm(neighbours_needed(self._tables), limits, self._before)
+        )

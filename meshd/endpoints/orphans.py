@@ -14,8 +14,8 @@ from meshd.endpoints import lan
 from meshd.endpoints.context import EndpointContext
 from meshd.endpoints.detach import release_vanished
 from meshd.model import EndpointId
-from meshd.runtime.cluster import Cluster
 from meshd.runtime.eventlog import endpoint_fields
+from meshd.runtime.tables import Tables
 
 log = structlog.get_logger("meshd.orphans")
 PARENT_GONE = AlarmKind("parent-gone", check="networks")
@@ -38,7 +38,7 @@ class Orphans:
         Raises Unavailable on a disk error.
         """
         cluster = self._cluster
-        await lan.tend(cluster)
+        await lan.tend(cluster, cluster.reconciler, cluster.kernel, cluster.locks)
         lost = {id_: why for id_, why in cluster.reconciler.orphans().items() if id_ in cluster.attachments}
         ended = [id_ for id_ in lost if namespace_ended(cluster.attachments[id_].netns_path)]
         await release_vanished(self._ctx, ended)
@@ -51,8 +51,8 @@ class Orphans:
         return PARENT_GONE(_summary(cluster, lost)) if lost else None
 
 
-def _summary(cluster: Cluster, lost: Mapping[EndpointId, str]) -> str:
-    lines = [f"{cluster.endpoints[id_].name}: {reason}" for id_, reason in lost.items()]
+def _summary(tables: Tables, lost: Mapping[EndpointId, str]) -> str:
+    lines = [f"{tables.endpoints[id_].name}: {reason}" for id_, reason in lost.items()]
     more = [f"and {len(lines) - NAMED_MAX} more endpoints"] if len(lines) > NAMED_MAX else []
     return "; ".join([*lines[:NAMED_MAX], *more])
 

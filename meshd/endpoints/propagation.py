@@ -96,7 +96,7 @@ class Propagation:
         """
         if item is not None:
             for host in [*hosts]:
-                self._cluster.send(host, [News((item,)), RowsAsk(item.id, item.seq)])
+                self._cluster.peers.send(host, [News((item,)), RowsAsk(item.id, item.seq)])
                 await trio.lowlevel.checkpoint()
 
     async def _until_port_passes(self, endpoint: EndpointId) -> None:
@@ -121,4 +121,4 @@ class Propagation:
         if item is None or item.dead or (item.origin, item.seq) != (peer, ask.seq):
             return
         await self._cluster.reconciler.settled()
-        self._cluster.send(peer, [RowsTold(ask.endpoint, ask.seq)])
+        self._cluster.peers.send(peer, [RowsTold(ask.endpoint, ask.seq)])

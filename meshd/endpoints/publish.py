@@ -16,7 +16,7 @@ import msgspec
 import structlog
 import trio
 
-from meshd.config import ARRAY_MAX
+from meshd.config import ARRAY_MAX, Settings
 from meshd.errors import BadRequest, Conflict, InUse, Unavailable
 from meshd.kernel.firewall.nft import ForeignPort
 from meshd.kernel.host.sockets import Listener
@@ -26,6 +26,8 @@ from meshd.plan.elements import PROTOCOLS
 from meshd.plan.publish import PortIndex, Publication, apart, check_count, joined, parse_all, recorded
 from meshd.plan.served import Served
 from meshd.runtime.cluster import Cluster
+from meshd.runtime.locks import Locks
+from meshd.runtime.tables import Tables
 from meshd.state.networks.lan import LAN_DRIVERS
 
 log = structlog.get_logger("meshd.publish")
@@ -95,7 +97,7 @@ async def check(
     # On an IPv4-only or IPv6-only network, check for port conflicts in that family only.
     if len(served) == 1:
         wanted = [msgspec.structs.replace(one, family=min(served)) for one in wanted]
-    tunnel = _tunnel(cluster)
+    tunnel = _tunnel(cluster.settings)
     if _in_the_way(tunnel, _index(wanted)):
         what = f"{_port(tunnel)} reserved for overlay network traffic"
         raise BadRequest(what, "choose another host port")
@@ -125,7 +127,7 @@ def _port(taken: Listener | ForeignPort) -> str:
     return f"published: port {taken.port}/{PROTOCOL_NAMES[taken.protocol]} of this host is"
 
 
-def _absent(cluster: Cluster, wanted: Iterable[Publication], local: Set[bytes]) -> tuple[str, ...]:
+def _absent(tables: Tables, wanted: Iterable[Publication], local: Set[bytes]) -> tuple[str, ...]:
     """Return a warning for each address that a port is to be published on, but that this host lacks.
 
     Publishing on such an address is allowed because it may appear later, as keepalived's virtual IPs do.
@@ -133,12 +135,12 @@ def _absent(cluster: Cluster, wanted: Iterable[Publication], local: Set[bytes]) 
     """
     named = {one.address for one in wanted if one.address is not None} - local
     absent = sorted(ip for ip in named if not ipaddress.ip_address(ip).is_loopback)
-    for host in cluster.alive() if absent else ():
-        facts = cluster.hosts.get(host)
-        if host != cluster.me and facts is not None and facts.vtep in absent:
+    for host in tables.alive() if absent else ():
+        facts = tables.hosts.get(host)
+        if host != tables.me and facts is not None and facts.vtep in absent:
             raise BadRequest(
                 f"published: {text_ip(facts.vtep)} is not an address of this host",
-                f"it belongs to host {cluster.host_name(host)}; `ip address` lists this host's addresses",
+                f"it belongs to host {tables.host_name(host)}; `ip address` lists this host's addresses",
             )
     return tuple(
         f"published: {text_ip(ip)} is not an address of this host; "
@@ -168,7 +170,7 @@ async def choose(
     """
     ask = cluster.reconciler.in_kernel_thread
     others: dict[int, list[Listener | ForeignPort]] = {}
-    found: list[Listener | ForeignPort] = [_tunnel(cluster), *await ask(cluster.kernel.listeners)]
+    found: list[Listener | ForeignPort] = [_tunnel(cluster.settings), *await ask(cluster.kernel.listeners)]
     for each in found + await ask(cluster.kernel.published_elsewhere):
         others.setdefault(each.port, []).append(each)
     chosen = [*await _gathered(fixed)]
@@ -208,9 +210,9 @@ def _index(publications: Iterable[Publication]) -> PortIndex[None]:
     return index
 
 
-def _tunnel(cluster: Cluster) -> Listener:
+def _tunnel(settings: Settings) -> Listener:
     """Return a dummy socket on the VXLAN UDP port, so that the port is never published, even if unused."""
-    return Listener(PROTOCOLS["udp"], (4, 6), None, cluster.settings.vxlan.port, 0)
+    return Listener(PROTOCOLS["udp"], (4, 6), None, settings.vxlan.port, 0)
 
 
 def _in_the_way(listener: Listener | ForeignPort, wanted: PortIndex[None]) -> bool:
@@ -227,18 +229,18 @@ def _takes(listener: Listener | ForeignPort, one: Publication) -> bool:
 
 @contextmanager
 def reserved(
-    cluster: Cluster, served: Served, wanted: Sequence[Publication], endpoint: EndpointId
+    tables: Tables, locks: Locks, served: Served, wanted: Sequence[Publication], endpoint: EndpointId
 ) -> Iterator[None]:
     """Reserve ports for an endpoint that is being created. Raises InUse naming the holder of a port."""
-    coming = cluster.locks.publishing
+    coming = locks.publishing
     for one in wanted:
         for service, ports in served.clashing(one):
             port, name = f"{ports.clash(one)}/{ports.protocol}", served.services[service].name
             where = "all hosts" if ports.where is None else ports.called()
             what = f"port {port} is published on {where} by service {name}"
             raise Conflict(f"published: {what}", "choose another host port, or unpublish that service")
-        for id_, other in cluster.published.clashing(one):
-            raise InUse(_has(one, other, f"endpoint {cluster.endpoints[id_].name}"), OTHER_PORT, [id_])
+        for id_, other in tables.published.clashing(one):
+            raise InUse(_has(one, other, f"endpoint {tables.endpoints[id_].name}"), OTHER_PORT, [id_])
         for id_, other in coming.clashing(one):
             raise InUse(_has(one, other, "an endpoint that is being attached"), OTHER_PORT, [id_])
     for one in wanted:

@@ -77,7 +77,9 @@ async def renew_device(cluster: Cluster, adoption: Adoption, found: Attached) ->
         if endpoint != current:
             changes.append((item, endpoint))
         found = found._replace(endpoint=endpoint, attachment=attachment, warnings=where.warnings)
-        await lan.create(cluster, found, where, lambda: [following(cluster, *change) for change in changes])
+        await lan.create(
+            cluster, found, where, lambda: [following(cluster, cluster.writer, *change) for change in changes]
+        )
     await cluster.reconciler.settled()
     cluster.events.publish("endpoint-up", **endpoint_fields(cluster, id_, endpoint))
     return found

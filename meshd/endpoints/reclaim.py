@@ -13,8 +13,10 @@ from meshd import shell
 from meshd.endpoints.context import EndpointContext
 from meshd.endpoints.detach import release_vanished
 from meshd.errors import InUse
+from meshd.kernel.namespace import Namespace
 from meshd.model import HOST_NETNS, EndpointId
-from meshd.runtime.cluster import Cluster
+from meshd.runtime.locks import Locks
+from meshd.runtime.reconcile import Reconciler
 from meshd.runtime.tables import Tables
 from meshd.state.addresses.allocation import Full
 from meshd.swim.members import State
@@ -35,7 +37,7 @@ async def reclaim_and_retry(ctx: EndpointContext, attempt: Callable[[], Awaitabl
             if isinstance(error, InUse) and await cluster.locks.attached(error.holders):
                 continue
             holders = {*error.holders} if isinstance(error, InUse) else {*cluster.attachments}
-            ended = await gone(cluster, holders)
+            ended = await gone(cluster, cluster.reconciler, cluster.kernel, cluster.locks, holders)
             if not ended or (isinstance(error, InUse) and ended != holders):
                 if isinstance(error, InUse):
                     error.hint += _forget_hint(cluster, holders)
@@ -55,30 +57,32 @@ def _forget_hint(tables: Tables, holders: Iterable[EndpointId]) -> str:
     return ""
 
 
-async def gone(cluster: Cluster, holders: Iterable[EndpointId]) -> set[EndpointId]:
+async def gone(
+    tables: Tables, reconciler: Reconciler, kernel: Namespace, locks: Locks, holders: Iterable[EndpointId]
+) -> set[EndpointId]:
     """Return the local endpoints among ``holders`` whose containers are gone. Raises KernelError."""
     there = {
         id_: attachment
         for id_ in holders
-        if (attachment := cluster.attachments.get(id_)) is not None and attachment.netns_cookie != HOST_NETNS
+        if (attachment := tables.attachments.get(id_)) is not None and attachment.netns_cookie != HOST_NETNS
     }
     if not there:
         return set()
-    ask, kernel = cluster.reconciler.in_kernel_thread, cluster.kernel
+    ask = reconciler.in_kernel_thread
     ended = await ask(kernel.ended, {each.host_if: each.parent_index for each in there.values()})
-    waiting = {each.peer_if: id_ for id_, each in there.items() if _is_left(cluster, id_)}
+    waiting = {each.peer_if: id_ for id_, each in there.items() if _is_left(locks, id_)}
     here = await ask(kernel.links_exist, [*waiting]) if waiting else ()
     never_taken = {waiting[name] for name in here}
     return never_taken | {id_ for id_, each in there.items() if each.host_if in ended}
 
 
-def _is_left(cluster: Cluster, endpoint: EndpointId) -> bool:
+def _is_left(locks: Locks, endpoint: EndpointId) -> bool:
     """Return whether nobody is still going to move the endpoint's device into a container.
 
     That is so if the container runtime has finished with the endpoint, or the attaching process has exited.
     """
-    caller = cluster.locks.callers.get(endpoint)
-    return endpoint in cluster.locks.left or (caller is not None and not _runs(caller))
+    caller = locks.callers.get(endpoint)
+    return endpoint in locks.left or (caller is not None and not _runs(caller))
 
 
 def _runs(pid: int) -> bool:

@@ -4,8 +4,9 @@ import msgspec
 
 from meshd.model import ID_BYTES, MOVED, Body, Endpoint, EndpointId, Item, Kind, Version
 from meshd.plan.names import container_device, veth
-from meshd.runtime.cluster import Cluster
+from meshd.runtime.clock import Entropy
 from meshd.runtime.tables import Tables
+from meshd.runtime.writer import RecordWriter
 
 
 def item_of(tables: Tables, endpoint_id: EndpointId) -> Item | None:
@@ -22,25 +23,31 @@ def own_item(tables: Tables, endpoint_id: EndpointId) -> Item | None:
 
 
 def first_item(
-    cluster: Cluster, endpoint_id: EndpointId, endpoint: Endpoint, *, local: bool, since: int | None = None
+    tables: Tables,
+    writer: RecordWriter,
+    endpoint_id: EndpointId,
+    endpoint: Endpoint,
+    *,
+    local: bool,
+    since: int | None = None,
 ) -> Item:
     """Build the record of a new endpoint, superseding any tombstone with the same id.
 
     ``local`` is true if the network exists only on this host. ``since`` is the record's lowest incarnation,
     by default the time of the endpoint's creation.
     """
-    former, since = item_of(cluster, endpoint_id), endpoint.created_ms if since is None else since
+    former, since = item_of(tables, endpoint_id), endpoint.created_ms if since is None else since
     if former is not None:
         since = max(since, former.version.incarnation + 1)  # outrank the tombstone regardless of clocks
-    version = Version(since, 0, cluster.me)
+    version = Version(since, 0, tables.me)
     if local:
         return Item(Kind.LOCAL_ENDPOINT, endpoint_id, version, endpoint)
-    if former is not None and (former.origin != cluster.me or former.version.counter >= MOVED):
+    if former is not None and (former.origin != tables.me or former.version.counter >= MOVED):
         version = version._replace(counter=MOVED)
-    return Item(Kind.ENDPOINT, endpoint_id, version, endpoint, origin=cluster.me, seq=cluster.next_seq())
+    return Item(Kind.ENDPOINT, endpoint_id, version, endpoint, origin=tables.me, seq=writer.next_seq())
 
 
-def following(cluster: Cluster, item: Item, body: Body, *, dead: bool = False) -> Item:
+def following(tables: Tables, writer: RecordWriter, item: Item, body: Body, *, dead: bool = False) -> Item:
     """Build the next version of one of this host's records.
 
     ``version.incarnation`` stays the same, and is raised only when a new endpoint reuses the id. So the old
@@ -49,17 +56,17 @@ def following(cluster: Cluster, item: Item, body: Body, *, dead: bool = False) -
     The version's writer is this daemon's session. After a restore from a backup, this host may repeat a
     counter with another body, and hosts never exchange records whose versions are equal.
     """
-    session = cluster.members[cluster.me].facts.session
+    session = tables.members[tables.me].facts.session
     version = item.version._replace(counter=item.version.counter + 1, writer=session)
-    origin, seq = (cluster.me, cluster.next_seq()) if item.kind == Kind.ENDPOINT else (item.origin, item.seq)
+    origin, seq = (tables.me, writer.next_seq()) if item.kind == Kind.ENDPOINT else (item.origin, item.seq)
     return msgspec.structs.replace(item, version=version, body=body, dead=dead, origin=origin, seq=seq)
 
 
-def fresh_endpoint_id(cluster: Cluster) -> EndpointId:
+def fresh_endpoint_id(tables: Tables, entropy: Entropy) -> EndpointId:
     """Generate an endpoint id with an unused prefix, since device names are derived from the prefix."""
     while True:
-        endpoint_id = cluster.entropy(ID_BYTES)
-        if not has_device(cluster, endpoint_id):
+        endpoint_id = entropy(ID_BYTES)
+        if not has_device(tables, endpoint_id):
             return endpoint_id
 
 

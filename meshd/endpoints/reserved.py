@@ -19,7 +19,7 @@ from meshd.endpoints.request import Requester
 from meshd.model import EndpointId, Item, NetworkId
 from meshd.networks import networks
 from meshd.runtime.cluster import Cluster
-from meshd.runtime.locks import Reserved
+from meshd.runtime.locks import Locks, Reserved
 from meshd.state.addresses.layout import Layout, Prefix
 from meshd.state.addresses.singles import Allotted
 from meshd.state.networks.lan import LAN_DRIVERS, parent_of
@@ -47,15 +47,20 @@ async def reserve(
     the second returns that reservation. Raises the same errors as attach.
     """
     cluster = ctx.cluster
-    earlier = _other_half(cluster, network.id, subnet, want, within)
+    earlier = _other_half(cluster.locks, network.id, subnet, want, within)
     if earlier is not None:
         both = msgspec.structs.replace(earlier, families=earlier.families | {subnet.version})
         cluster.locks.reserved[earlier.endpoint] = both
         return both
     facts = networks.facts(network)
-    networks.check_takes_endpoints(cluster, facts)
+    networks.check_takes_endpoints(cluster, cluster.alarms, facts)
     requester = await identify() if identify is not None and want is None else Requester()
-    to = Recipient(ctx.address_ctx, network, _first(Layout.of(network), subnet), fresh_endpoint_id(cluster))
+    to = Recipient(
+        ctx.address_ctx,
+        network,
+        _first(Layout.of(network), subnet),
+        fresh_endpoint_id(cluster, cluster.entropy),
+    )
 
     async def allot(wanted: tuple[bytes, ...]) -> Allotted:
         if facts.driver in LAN_DRIVERS:
@@ -69,7 +74,7 @@ async def reserve(
     with cluster.locks.attaching(network.id, facts.name, to.endpoint):
         recovered = await former.recover(to, formers, allot)
         allotted = recovered or await allot(() if want is None else (want,))
-    until, families = cluster.now() + RESERVED_S, frozenset((subnet.version,))
+    until, families = cluster.clock.now() + RESERVED_S, frozenset((subnet.version,))
     named = want is not None or recovered is not None
     made = Reserved(network.id, to.endpoint, allotted, until, families, named, container, requester.container)
     cluster.locks.reserved[to.endpoint] = made
@@ -91,7 +96,7 @@ def _first(layout: Layout, subnet: Prefix) -> Layout:
 
 
 def _other_half(
-    cluster: Cluster, network: NetworkId, subnet: Prefix, want: bytes | None, within: Prefix | None
+    locks: Locks, network: NetworkId, subnet: Prefix, want: bytes | None, within: Prefix | None
 ) -> Reserved | None:
     """Find the newest dual-stack reservation from which Docker has so far requested only one address.
 
@@ -102,7 +107,7 @@ def _other_half(
     """
     found = [
         reserved
-        for reserved in cluster.locks.reserved.values()
+        for reserved in locks.reserved.values()
         if reserved.network == network and subnet.version not in reserved.families
         if want is not None or subnet.version == 6  # Docker requests IPv4 first
         for ip in reserved.allotted.ips
@@ -112,11 +117,11 @@ def _other_half(
     return found[-1] if found else None
 
 
-def find(cluster: Cluster, network: NetworkId, ips: Collection[bytes]) -> list[Reserved]:
+def find(locks: Locks, network: NetworkId, ips: Collection[bytes]) -> list[Reserved]:
     """Return the reservations that have one of these addresses."""
     return [
         reserved
-        for reserved in cluster.locks.reserved.values()
+        for reserved in locks.reserved.values()
         if reserved.network == network and not {*ips}.isdisjoint(reserved.allotted.ips)
     ]
 
@@ -128,7 +133,7 @@ async def take(ctx: EndpointContext, network: Item, ips: tuple[bytes, ...]) -> R
     reservations are merged. If that fails, both are freed, and the errors are those of attach.
     """
     cluster = ctx.cluster
-    found = find(cluster, network.id, ips)
+    found = find(cluster.locks, network.id, ips)
     for reserved in found:
         del cluster.locks.reserved[reserved.endpoint]
     if not found:
@@ -153,7 +158,7 @@ async def take(ctx: EndpointContext, network: Item, ips: tuple[bytes, ...]) -> R
 
 def drop(cluster: Cluster, adoption: Adoption, network: NetworkId, ip: bytes) -> None:
     """Free an address, if it is reserved."""
-    for reserved in find(cluster, network, (ip,)):
+    for reserved in find(cluster.locks, network, (ip,)):
         del cluster.locks.reserved[reserved.endpoint]
         free(cluster, adoption, network, reserved.endpoint)
 
@@ -168,7 +173,7 @@ def free(cluster: Cluster, adoption: Adoption, network: NetworkId, endpoint: End
     cluster.usage.unreserve(endpoint)
     facts = cluster.networks.get(network)
     if facts is not None and facts.driver in LAN_DRIVERS and lan.may_be_made_for(parent_of(facts) or ""):
-        cluster.background(lan.sweep, cluster, adoption)
+        cluster.tasks.background(lan.sweep, cluster, adoption)
 
 
 def expire(cluster: Cluster, adoption: Adoption, now: float) -> None:

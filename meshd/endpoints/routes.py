@@ -18,6 +18,7 @@ from meshd.http.route import REMOVED, Call, Content, Made, Query, RemovedShape, 
 from meshd.networks import networks
 from meshd.networks.removal import remove_network
 from meshd.runtime.cluster import Cluster
+from meshd.runtime.tables import Tables
 
 U64_DIGITS = 20
 ENDPOINT_FILTERS = (
@@ -35,7 +36,7 @@ async def _remove_network(ctx: EndpointContext, call: Call) -> RemovedShape:
 
 
 async def _list_endpoints(
-    cluster: Cluster, listings: Listings, call: Call
+    tables: Tables, listings: Listings, call: Call
 ) -> Annotated[Response, Content(list[EndpointShape])]:
     """List the endpoints of all hosts."""
     query = call.request.query
@@ -44,8 +45,8 @@ async def _list_endpoints(
         raise BadRequest("netns_cookie: not a decimal number")
     name, host = query.get("network"), query.get("host")
     wanted = views.EndpointFilter(
-        network=None if name is None else networks.of_endpoints(cluster, name),
-        hosts=None if host is None else frozenset(hosts_named(cluster, host)),
+        network=None if name is None else networks.of_endpoints(tables, name),
+        hosts=None if host is None else frozenset(hosts_named(tables, host)),
         netns_cookie=None if cookie is None else int(cookie),
         boot_id=query.get("boot_id"),
     )
@@ -91,12 +92,12 @@ async def _get_endpoint(cluster: Cluster, resolver: Resolver, call: Call) -> End
     return views.EndpointView(cluster, resolver).show(endpoint_id, cluster.endpoints[endpoint_id])
 
 
-async def _wait_for_endpoint(cluster: Cluster, propagation: Propagation, call: Call) -> ReachedShape:
+async def _wait_for_endpoint(tables: Tables, propagation: Propagation, call: Call) -> ReachedShape:
     """Wait until the other hosts have programmed a new endpoint, and name those that have not."""
-    endpoint = find(cluster, call.path_value)
-    names = cluster.host_name
+    endpoint = find(tables, call.path_value)
+    names = tables.host_name
     # List the unreachable hosts first, because the endpoint may be detached during the wait.
-    unreachable = [*map(names, away(cluster, endpoint))]
+    unreachable = [*map(names, away(tables, endpoint))]
     return ReachedShape([*map(names, await propagation.wait(endpoint))], unreachable)
 
 

@@ -11,21 +11,22 @@ from meshd.alarms import Alarm, AlarmKind
 from meshd.config import PEERS_NAMED_MAX
 from meshd.endpoints.publish import PROTOCOL_NAMES
 from meshd.kernel.host.sockets import Listener
+from meshd.kernel.namespace import Namespace
 from meshd.model import text_first, text_ip
 from meshd.plan.publish import Publication
-from meshd.runtime.cluster import Cluster
+from meshd.runtime.reconcile import Reconciler
 from meshd.runtime.tables import Tables
 
 SHADOWED = AlarmKind("shadowed-sockets", check="other programs")
 _LOOPBACK_V6 = ipaddress.ip_address("::1").packed
 
 
-async def shadowed(cluster: Cluster) -> Alarm | None:
+async def shadowed(tables: Tables, reconciler: Reconciler, kernel: Namespace) -> Alarm | None:
     """Return an alarm about host sockets whose traffic goes to a published port. Raises KernelError."""
-    if not any((found := cluster.endpoints.get(id_)) and found.published for id_ in cluster.attachments):
+    if not any((found := tables.endpoints.get(id_)) and found.published for id_ in tables.attachments):
         return None
-    sockets = await cluster.reconciler.in_kernel_thread(cluster.kernel.listeners)
-    told = sorted({text for socket in sockets for text in _before(cluster, socket)})
+    sockets = await reconciler.in_kernel_thread(kernel.listeners)
+    told = sorted({text for socket in sockets for text in _before(tables, socket)})
     if not told:
         return None
     return SHADOWED(

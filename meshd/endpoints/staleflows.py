@@ -7,10 +7,13 @@ table, so addresses are collected for a periodic job, unless one is assigned aga
 
 from typing import NamedTuple
 
+from meshd.kernel.namespace import Namespace
 from meshd.model import Endpoint, EndpointId
 from meshd.plan.changes.stale_flows import FlowChanges
 from meshd.plan.served import Served
-from meshd.runtime.cluster import Cluster
+from meshd.runtime.reconcile import Reconciler
+from meshd.runtime.tables import Tables
+from meshd.runtime.tasks import Tasks
 from meshd.state.addresses.singles import places
 from meshd.state.store import Change
 
@@ -26,14 +29,19 @@ class _Interface(NamedTuple):
 class StaleFlows:
     """The released addresses that may still have conntrack entries on this host."""
 
-    def __init__(self, cluster: Cluster, served: Served) -> None:
+    def __init__(
+        self, tables: Tables, reconciler: Reconciler, kernel: Namespace, tasks: Tasks, served: Served
+    ) -> None:
+        self._tables = tables
+        self._reconciler = reconciler
+        self._kernel = kernel
+        self._tasks = tasks
         self._served = served
-        self._cluster = cluster
         self._released: dict[bytes, _Interface] = {}  # each address's former holder
 
     def changed(self, change: Change) -> None:
         """Follow a change to an endpoint's record."""
-        cluster, id_, before, after = self._cluster, change.key.id, change.former, change.body
+        id_, before, after = change.key.id, change.former, change.body
         # A host may miss the tombstone between two endpoints that have the same id.
         is_same = (
             isinstance(before, Endpoint)
@@ -44,13 +52,13 @@ class StaleFlows:
             self._released |= dict.fromkeys(before.ips, _Interface(id_, before.mac, before.created_ms))
             # The record of the address's next holder may have overtaken the tombstone.
             for network, index in places(before):
-                for holder in cluster.usage.of(network).holders.get(index, ()):
+                for holder in self._tables.usage.of(network).holders.get(index, ()):
                     self._assigned(holder)
         self._assigned(id_)
 
     def _assigned(self, id_: EndpointId) -> None:
         """Delete entries at once if an endpoint has a released address."""
-        if (endpoint := self._cluster.endpoints.get(id_)) is None:
+        if (endpoint := self._tables.endpoints.get(id_)) is None:
             return
         for ip in self._released.keys() & endpoint.ips:
             former = self._released[ip]
@@ -58,22 +66,22 @@ class StaleFlows:
             if former.mac == endpoint.mac and (former.id != id_ or former.created_ms == endpoint.created_ms):
                 del self._released[ip]
             else:
-                self._cluster.background(self.delete)
+                self._tasks.background(self.delete)
 
     def _is_seen_here(self, change: Change, ended: Endpoint) -> bool:
         """Return whether an endpoint has really ended, and this host may have carried its packets."""
-        cluster = self._cluster
-        if change.item is None and change.key.id in cluster.attachments:
+        tables = self._tables
+        if change.item is None and change.key.id in tables.attachments:
             return False  # its record is about to be rewritten (voided.py)
         is_used = (
-            bool(cluster.endpoints.at(ended.network, cluster.me)) or ended.network in self._served.networks
+            bool(tables.endpoints.at(ended.network, tables.me)) or ended.network in self._served.networks
         )
-        return is_used or ended.host == cluster.me
+        return is_used or ended.host == tables.me
 
     async def delete(self) -> None:
         """Delete the entries of all released addresses. Call every EVERY_S. Raises KernelError."""
-        cluster, released = self._cluster, frozenset(self._released)
+        released = frozenset(self._released)
         self._released.clear()
         if released:
-            forget = cluster.kernel.forget_connections
-            await cluster.reconciler.in_kernel_thread(forget, FlowChanges(given_up=released))
+            forget = self._kernel.forget_connections
+            await self._reconciler.in_kernel_thread(forget, FlowChanges(given_up=released))

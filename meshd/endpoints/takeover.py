@@ -12,7 +12,10 @@ from meshd.model import MOVED, Item, Kind, Version, text_id
 from meshd.networks import networks
 from meshd.plan import recovered
 from meshd.plan.recovered import RunningEndpoint
+from meshd.runtime.clock import Clock
 from meshd.runtime.cluster import Cluster
+from meshd.runtime.tables import Tables
+from meshd.runtime.writer import RecordWriter
 from meshd.state.addresses.layout import Layout
 
 log = structlog.get_logger()
@@ -28,13 +31,17 @@ async def take_over(
     if record is not None and record.dead:
         return  # the endpoint has a tombstone; usually a detach was interrupted before it deleted the device
     adoption.lost_state = True
-    item = _anew(cluster, found) if record is None else _as_mine(cluster, record)
+    item = (
+        _anew(cluster, cluster.writer, cluster.clock, found)
+        if record is None
+        else _as_mine(cluster, cluster.writer, record)
+    )
     if item is None:
         return
     before = cluster.store.get(Kind.ATTACHMENT, item.id)
     version = Version(before.version.incarnation + 1 if before else 0, 0, cluster.me)
     plugged = Item(Kind.ATTACHMENT, item.id, version, recovered.attachment(found, item.id, cluster.boot_id))
-    await cluster.commit([plugged] if item is record else [item, plugged])
+    await cluster.writer.commit([plugged] if item is record else [item, plugged])
     # The rebuilt record lacks Docker's ids, so Docker's DeleteEndpoint cannot name it. Instead, mark the
     # endpoint so that abandoned.py releases it once Docker has moved its device back to the host.
     cluster.locks.left.add(item.id)
@@ -42,36 +49,36 @@ async def take_over(
     log.warning("endpoint taken over: its attachment was rebuilt from its device", endpoint=text_id(item.id))
 
 
-def _anew(cluster: Cluster, found: RunningEndpoint) -> Item | None:
+def _anew(tables: Tables, writer: RecordWriter, clock: Clock, found: RunningEndpoint) -> Item | None:
     """Build a record for a running endpoint that no host knows.
 
     Returns None if the endpoint has no address that its network could have assigned, or if its address is
     taken.
     """
-    network, now = networks.by_id(cluster, found.network), cluster.wall_ms()
-    body = recovered.endpoint(found, Layout.of(network), cluster.me, now)
-    if body is None or any(who_has(cluster, network, ip) for ip in body.ips):
+    network, now = networks.by_id(tables, found.network), clock.wall_ms()
+    body = recovered.endpoint(found, Layout.of(network), tables.me, now)
+    if body is None or any(who_has(tables, network, ip) for ip in body.ips):
         return None
     if found.own:
-        body = msgspec.structs.replace(body, name=hostaccess.own_name(cluster))
+        body = msgspec.structs.replace(body, name=hostaccess.own_name(tables))
     # An unreachable host may have the original record under the same id. With the lowest version, the rebuilt
     # record gives way to it. It must not give way to a record that places the endpoint on a former identity.
-    since = now if former_identities(cluster) else 0
+    since = now if former_identities(tables) else 0
     id_, local = recovered.endpoint_id(found), networks.is_local(network)
-    return first_item(cluster, id_, body, local=local, since=since)
+    return first_item(tables, writer, id_, body, local=local, since=since)
 
 
-def _as_mine(cluster: Cluster, record: Item) -> Item | None:
+def _as_mine(tables: Tables, writer: RecordWriter, record: Item) -> Item | None:
     """Return an endpoint's record with this host as its owner, or None if another machine owns it.
 
     A record may name a host id that this machine had before it lost its state. Such a host is recognised by
     having the same underlay address as this one.
     """
-    body = cluster.endpoints[record.id]
-    if body.host == cluster.me:
+    body = tables.endpoints[record.id]
+    if body.host == tables.me:
         return record
-    if body.host not in former_identities(cluster):
+    if body.host not in former_identities(tables):
         return None
-    version = Version(record.version.incarnation + 1, MOVED, cluster.me)
-    body = msgspec.structs.replace(body, host=cluster.me)
-    return Item(Kind.ENDPOINT, record.id, version, body, origin=cluster.me, seq=cluster.next_seq())
+    version = Version(record.version.incarnation + 1, MOVED, tables.me)
+    body = msgspec.structs.replace(body, host=tables.me)
+    return Item(Kind.ENDPOINT, record.id, version, body, origin=tables.me, seq=writer.next_seq())

@@ -54,7 +54,7 @@ class Documents:
                 f"set [feeds] {feed} = true in meshd.toml, then run: meshctl reload",
             )
         # After an error, a reader keeps its last document. An incomplete one would remove working routes.
-        if cluster.alarms.state_in_doubt and not cluster.node.in_sync(cluster.now()):
+        if cluster.alarms.state_in_doubt and not cluster.node.in_sync(cluster.clock.now()):
             raise Unavailable("this host may have lost records", "see: meshctl status")
         networks = self._chosen(client.networks, request.query)
         async with self._turn(feed):

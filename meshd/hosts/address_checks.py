@@ -192,7 +192,7 @@ class AddressChecks:
         ``heard`` maps each host to the source address of its latest datagram. ``settled`` means that this
         host is in sync with its peers.
         """
-        me, now, gone = cluster.members[cluster.me], cluster.now(), cluster.gone()
+        me, now, gone = cluster.members[cluster.me], cluster.clock.now(), cluster.gone()
         others = [member for member in cluster.members.values() if member is not me and member.id not in gone]
         cluster.alarms.update(SHARED, self._shared.look(me, others, now, settled=settled))
         cluster.alarms.update(TRANSLATED, self._translated.look(others, heard, now))

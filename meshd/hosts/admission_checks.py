@@ -16,7 +16,10 @@ from meshd.config import PEERS_NAMED_MAX
 from meshd.errors import ConfigError
 from meshd.hosts.duplicate_id import reset_instructions
 from meshd.model import Address, text_first, text_id
+from meshd.node import Node
+from meshd.runtime.alarms import Alarms
 from meshd.runtime.cluster import Cluster
+from meshd.runtime.tables import Tables
 from meshd.storage import files, founding
 from meshd.wire import keys
 from meshd.wire.key_exchange import Answer
@@ -103,7 +106,7 @@ def _unanswered(cluster: Cluster) -> Alarm | None:
     The cause may be a wrong ring key: a peer that cannot decrypt this host's datagrams cannot even refuse
     them.
     """
-    node, now = cluster.node, cluster.now()
+    node, now = cluster.node, cluster.clock.now()
     if now - max(node.heard_at, cluster.started_at) < UNANSWERED_S:
         return None
     knows_nobody = len(cluster.members) == 1
@@ -126,20 +129,20 @@ def _rejoin(summary: str) -> Alarm:
     return REFUSED(summary, REJOIN, remedy=JOIN)
 
 
-def check_stranded_networks(cluster: Cluster) -> None:
+def check_stranded_networks(tables: Tables, node: Node, alarms: Alarms) -> None:
     """Raise or clear the alarm about local endpoints whose network was removed by an expulsion.
 
     Call only while this host is in sync.
     """
-    networks = cluster.endpoints.networks_of(cluster.me) if cluster.node.authority.rolls else ()
-    gone = sorted(id_ for id_ in networks if id_ not in cluster.claims and id_ not in cluster.kept)
-    endpoints = [(network, id_) for network in gone for id_ in cluster.endpoints.at(network, cluster.me)]
+    networks = tables.endpoints.networks_of(tables.me) if node.authority.rolls else ()
+    gone = sorted(id_ for id_ in networks if id_ not in tables.claims and id_ not in tables.kept)
+    endpoints = [(network, id_) for network in gone for id_ in tables.endpoints.at(network, tables.me)]
     if not endpoints:
-        cluster.alarms.clear(STRANDED)
+        alarms.clear(STRANDED)
         return
-    names = text_first([cluster.endpoints[id_].name for _, id_ in endpoints], PEERS_NAMED_MAX)
+    names = text_first([tables.endpoints[id_].name for _, id_ in endpoints], PEERS_NAMED_MAX)
     network, first = map(text_id, endpoints[0])
-    cluster.alarms.report(
+    alarms.report(
         STRANDED(
             f"{names}: the network was withdrawn, because the host that created it was expelled or is not "
             "admitted",

@@ -73,7 +73,7 @@ class Offload:
         if ways:
             way = min(ways, key=lambda way: (self._turn.get(way, 0.0), way))
             self._found[way] = await trial(*ways[way], ask)
-            self._turn[way] = cluster.now()
+            self._turn[way] = cluster.clock.now()
         wrong = self._hosts("wrong", cluster.host_name)
         cluster.alarms.update(ALARM, trouble(self.devices, wrong) if wrong else None)
 
@@ -102,15 +102,15 @@ class Offload:
         return sorted({name(h) + (f" ({FAMILIES[family]})" if h in several else "") for h, family in ways})
 
 
-def _ways(cluster: Cluster) -> Iterator[tuple[Way, tuple[bytes, bytes]]]:
+def _ways(tables: Tables) -> Iterator[tuple[Way, tuple[bytes, bytes]]]:
     """Yield each live peer and IP version to test, with the two hosts' --host-access addresses."""
-    alive = set(cluster.alive()) - {cluster.me}
-    for id_, network in cluster.networks.items():
+    alive = set(tables.alive()) - {tables.me}
+    for id_, network in tables.networks.items():
         if network.driver != "overlay" or not network.host_access:
             continue
-        mine = _own_addresses(cluster, id_, cluster.me)
-        for host in sorted(alive & cluster.endpoints.users(id_).keys()) if mine else ():
-            theirs = _own_addresses(cluster, id_, host)
+        mine = _own_addresses(tables, id_, tables.me)
+        for host in sorted(alive & tables.endpoints.users(id_).keys()) if mine else ():
+            theirs = _own_addresses(tables, id_, host)
             for family in mine.keys() & theirs.keys():
                 yield (host, family), (mine[family], theirs[family])
 

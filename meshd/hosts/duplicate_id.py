@@ -49,7 +49,7 @@ def found(cluster: Cluster, event: Cloned) -> None:
     """Stop this daemon or raise an alarm, because another daemon has the same identity."""
     where, state = text_ip(event.facts.address), cluster.settings.host.state_dir
     if event.yields:
-        cluster.spawn(give_way, state, where)
+        cluster.tasks.spawn(give_way, state, where)
         return
     cluster.alarms.report(
         CLONED(

@@ -10,6 +10,7 @@ from meshd.config import Settings
 from meshd.errors import ConfigError
 from meshd.hosts.reload import LIVE, in_thread
 from meshd.runtime.cluster import Cluster
+from meshd.runtime.tables import Tables
 from meshd.storage import files
 
 DEFAULT = "default"
@@ -38,7 +39,7 @@ async def settings(cluster: Cluster) -> list[Setting]:
     except ConfigError as error:
         raise ConfigError(f"{error.what}; meshd keeps its current settings", error.hint) from None
     running, default = msgspec.to_builtins(cluster.settings), msgspec.to_builtins(Settings())
-    found = _found_out(cluster)
+    found = _found_out(cluster, cluster.settings)
     settings = []
     for table, keys in running.items():
         for name, value in keys.items():
@@ -62,8 +63,8 @@ def _read(source: Path) -> tuple[dict[str, Any], dict[str, Any]]:
     return msgspec.to_builtins(config.parse(text, str(source))), toml.read(text, str(source))
 
 
-def _found_out(cluster: Cluster) -> dict[str, str]:
+def _found_out(tables: Tables, settings: Settings) -> dict[str, str]:
     """Return the values that the daemon has chosen itself for settings that are unset."""
-    me = cluster.members[cluster.me]
+    me = tables.members[tables.me]
     told = {"host.name": me.facts.name, "gossip.advertise": me.address.host}
-    return told if cluster.settings.gossip.advertise else {**told, "gossip.bind": me.address.host}
+    return told if settings.gossip.advertise else {**told, "gossip.bind": me.address.host}

@@ -15,8 +15,10 @@ from meshd.hosts import ringkeys
 from meshd.hosts.leave import Handed, give_up, transferred
 from meshd.hosts.ringkeys import RingFile
 from meshd.model import ID_BYTES, Admission, HostId, Kind, Roll, text_id
+from meshd.node import Node
 from meshd.node import expulsion as records
 from meshd.runtime.cluster import Cluster
+from meshd.runtime.tables import Tables
 from meshd.state.lookup import hosts_meant
 from meshd.swim.members import Member
 from meshd.wire import rolls
@@ -79,7 +81,10 @@ def draft(cluster: Cluster, host: str, without: Sequence[str] = ()) -> Draft:
 
     ``without`` names further hosts to leave off the roll (the list of hosts that stay).
     """
-    member, others = _named(cluster, host), {_named(cluster, other).id for other in without}
+    member, others = (
+        _named(cluster, cluster.node, host),
+        {_named(cluster, cluster.node, other).id for other in without},
+    )
     if not cluster.operator:
         raise Conflict(
             "this cluster has no operator key, which `expel` needs; nothing was changed",
@@ -124,21 +129,21 @@ async def expel(cluster: Cluster, ring_file: RingFile, request: ExpelRequest) ->
     Expelling a host again has an effect only if the new roll (the list of hosts that stay) excludes more
     hosts, or if the earlier roll is missing. Raises NotFound, BadRequest, Conflict, Unavailable.
     """
-    member, node = _named(cluster, request.host), cluster.node
+    member, node = _named(cluster, cluster.node, request.host), cluster.node
     signature = bytes.fromhex(request.signature)
     if not signed(cluster.operator, signature, expulsion(cluster.cluster_id, member.id, request.number)):
         raise BadRequest("this is not the operator's signature for this host; nothing was changed")
     roll = _signed_roll(cluster, member.id, request) if request.roll or request.roll_signature else None
     earlier = node.authority.expelled.get(member.id)
-    if earlier is not None and (roll is None or _covered(cluster, earlier.roll, roll)):
+    if earlier is not None and (roll is None or _covered(cluster.node, earlier.roll, roll)):
         return member, transferred(cluster, member.id)
     if earlier is None:
-        ringkeys.check_up_to_date(cluster)
+        ringkeys.check_up_to_date(cluster.node)
     if not request.leave_out:
         off_the_roll = () if roll is None else cluster.members.keys() - rolls.Listed(roll).hosts.keys()
         ringkeys.check_all_follow(cluster, without={member.id, *off_the_roll})
-    items = records.records(node, member.id, request.number, signature, roll, cluster.wall_ms())
-    handed = await give_up(cluster, member, items)
+    items = records.records(node, member.id, request.number, signature, roll, cluster.clock.wall_ms())
+    handed = await give_up(cluster, cluster.writer, member, items)
     # A host may create a ring key only if it has the records of all expulsions. If this host lacks some, a
     # periodic job rotates the key later.
     if node.ring.can_make(node.authority):
@@ -146,15 +151,13 @@ async def expel(cluster: Cluster, ring_file: RingFile, request: ExpelRequest) ->
     return member, handed
 
 
-def _covered(cluster: Cluster, earlier: bytes, roll: Roll) -> bool:
+def _covered(node: Node, earlier: bytes, roll: Roll) -> bool:
     """Return whether a new ``roll`` (a list of the hosts that stay) is redundant.
 
     It is redundant if the roll with the id ``earlier`` is stored, and the new roll excludes no further host.
     """
     listed = rolls.Listed(roll).hosts
-    return earlier in cluster.node.authority.rolls and all(
-        each.id in listed for each in records.remaining(cluster.node)
-    )
+    return earlier in node.authority.rolls and all(each.id in listed for each in records.remaining(node))
 
 
 def _signed_roll(cluster: Cluster, host: HostId, request: ExpelRequest) -> Roll:
@@ -170,23 +173,23 @@ def _signed_roll(cluster: Cluster, host: HostId, request: ExpelRequest) -> Roll:
     raise BadRequest("roll: this is not a roll that the operator signed for this host; nothing was changed")
 
 
-def _named(cluster: Cluster, host: str) -> Member:
+def _named(tables: Tables, node: Node, host: str) -> Member:
     """Find the only host, past or present, with this name, id or id prefix. Raises NotFound, Conflict."""
-    meant = sorted(hosts_meant(host, {member.id: member.facts.name for member in cluster.members.values()}))
+    meant = sorted(hosts_meant(host, {member.id: member.facts.name for member in tables.members.values()}))
     if not meant:
         raise NotFound(f"no host {host[:64]!r}", "meshctl members --all lists them")
     if len(meant) > 1:
-        listed = ", ".join(_described(cluster, cluster.members[each]) for each in meant)
+        listed = ", ".join(_described(tables, node, tables.members[each]) for each in meant)
         raise Conflict(
             f"{host} matches {len(meant)} hosts: {listed}; nothing was changed",
             "specify the host by id: meshctl expel ID",
         )
-    if meant[0] == cluster.me:
+    if meant[0] == tables.me:
         raise Conflict("a host cannot expel itself", "meshctl leave, or expel it from another host")
-    return cluster.members[meant[0]]
+    return tables.members[meant[0]]
 
 
-def _described(cluster: Cluster, member: Member) -> str:
-    state = "forgotten" if member.id in cluster.forgotten else str(member.state)
-    state = "expelled" if member.id in cluster.node.authority.expelled else state
+def _described(tables: Tables, node: Node, member: Member) -> str:
+    state = "forgotten" if member.id in tables.forgotten else str(member.state)
+    state = "expelled" if member.id in node.authority.expelled else state
     return f"{text_id(member.id)} ({state}, {member.address.host})"

@@ -24,7 +24,7 @@ class Expiry:
         it returns. Call periodically, and whenever a member's state changes.
         """
         cluster = self._cluster
-        now = cluster.now()
+        now = cluster.clock.now()
         failed = [member.id for member in cluster.members.values() if member.state == State.FAILED]
         self.failed_since = failed_since(self.failed_since, failed, now)
         age_s = cluster.settings.gossip.failed_rows_age_h * 3600

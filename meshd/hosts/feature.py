@@ -36,6 +36,7 @@ from meshd.plan.served import Served
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.hooks import Hooks, Job, Update
 from meshd.runtime.reports import DevicesChanged
+from meshd.runtime.tables import Tables
 from meshd.state.store import Change
 from meshd.swim import events as swim
 
@@ -49,6 +50,9 @@ class HostsFeature(Feature):
         self, cluster: Cluster, seeds: Seeds, endpoint_ctx: EndpointContext, prober: Prober, served: Served
     ) -> None:
         self.cluster = cluster
+        self.tables: Tables = cluster
+        self.node = cluster.node
+        self.clock = cluster.clock
         self.seeds = seeds
         self.endpoint_ctx = endpoint_ctx
         self.prober = prober
@@ -76,15 +80,17 @@ class HostsFeature(Feature):
 
         def forgotten(change: Change) -> None:
             if isinstance(change.body, Forgotten) and change.key.id == cluster.me and change.before is None:
-                cluster.background(leave.end_forgotten, cluster, self.endpoint_ctx.adoption, change.body)
-            elif change.body is not None and cluster.node.in_sync(cluster.now()):
-                cluster.background(leave.take_over, cluster)
+                cluster.tasks.background(
+                    leave.end_forgotten, cluster, self.endpoint_ctx.adoption, change.body
+                )
+            elif change.body is not None and cluster.node.in_sync(cluster.clock.now()):
+                cluster.tasks.background(leave.take_over, cluster)
 
         def host_changed(update: Update) -> None:
             if update.sender is not None and update.key.id == cluster.me:
-                cluster.background(own_record.uphold)
+                cluster.tasks.background(own_record.uphold)
             if not cluster.operator:
-                cluster.background(operators.learn_operator, cluster, self.own_record)
+                cluster.tasks.background(operators.learn_operator, cluster, self.own_record)
 
         def recheck_admission(_: object) -> None:
             if cluster.alarms.is_active(admission_checks.REFUSED):
@@ -95,26 +101,27 @@ class HostsFeature(Feature):
             recheck_admission(event)
 
         def ring_changed(event: node.RingChanged) -> None:
-            cluster.background(self.ring_file.keep, cluster)
+            cluster.tasks.background(self.ring_file.keep, cluster)
             recheck_admission(event)
             # If a rotation leaves only one ring key, a host was expelled. That host may still have a TCP
             # stream open, so close all streams.
             if event.rotated and len(event.ring.keys) == 1:
-                cluster.streams.drop()
+                cluster.peers.streams.drop()
             if event.rotated:
                 cluster.events.publish("key-rotated", key=f"{event.ring.primary.id:04x}")
 
         def check_addresses() -> None:
-            settled = cluster.node.in_sync(cluster.now())
+            settled = cluster.node.in_sync(cluster.clock.now())
             address_checks.look(cluster, cluster.node.heard_from, settled=settled)
 
         yield Hooks(
-            parts=[self.mtu_watch],
             on_record={Kind.FORGOTTEN: forgotten, Kind.HOST: host_changed},
             on_event={
                 node.PathChanged: lambda _: self.mtu_watch.look(cluster),
                 node.RingChanged: ring_changed,
-                node.JoinAsked: cluster.in_background(partial(invitations.admit, cluster)),
+                node.JoinAsked: cluster.tasks.in_background(
+                    partial(invitations.admit, cluster.writer, cluster.node, cluster.gossip, cluster.clock)
+                ),
                 node.Refused: lambda _: admission_checks.look(cluster),
                 swim.Cloned: partial(duplicate_id.found, cluster),
                 swim.MemberAlive: member_changed,
@@ -134,27 +141,47 @@ class HostsFeature(Feature):
                 Job(partial(operators.look, cluster)),
                 Job(check_addresses),
                 Job(partial(check_tcp, cluster)),
-                Job(lambda: cluster.alarms.update(reinstalled.REPLACED, reinstalled.unsettled(cluster))),
+                Job(
+                    lambda: cluster.alarms.update(
+                        reinstalled.REPLACED, reinstalled.unsettled(cluster, cluster.alarms, cluster.clock)
+                    )
+                ),
                 Job(own_record.uphold),
                 Job(partial(self.ring_file.keep, cluster)),
                 Job(partial(ringkeys.change_if_due, cluster, self.ring_file)),
                 Job(partial(operators.drop_former, cluster, self.own_record)),
                 Job(partial(reinstalled.succeed, cluster), needs_sync=True),
                 Job(partial(leave.take_over, cluster), needs_sync=True),
-                Job(partial(leave.hand_back, cluster), needs_sync=True),
-                Job(partial(admission_checks.check_stranded_networks, cluster), needs_sync=True),
                 Job(
-                    partial(leave.name_successors, cluster, self.endpoint_ctx.address_ctx.grant_requests),
+                    partial(leave.hand_back, cluster, cluster.writer, cluster.node, cluster.alarms),
+                    needs_sync=True,
+                ),
+                Job(
+                    partial(admission_checks.check_stranded_networks, cluster, cluster.node, cluster.alarms),
+                    needs_sync=True,
+                ),
+                Job(
+                    partial(
+                        leave.name_successors,
+                        cluster,
+                        cluster.writer,
+                        cluster.alarms,
+                        self.endpoint_ctx.address_ctx.grant_requests,
+                    ),
                     needs_sync=True,
                 ),
                 Job(expiry.check),
                 Job(partial(self.mtu_watch.look, cluster)),
             ],
             queries=[
-                invitations.LIST.answered_by(partial(invitations.issued_here, cluster)),
-                invitations.REVOKE.answered_by(partial(invitations.revoke_here, cluster)),
-                paths.QUERY.answered_by(partial(paths.measured, cluster, self.prober)),
-                NARROWEST.answered_by(partial(narrowest, cluster)),
+                invitations.LIST.answered_by(
+                    partial(invitations.issued_here, cluster, cluster.node, cluster.clock)
+                ),
+                invitations.REVOKE.answered_by(
+                    partial(invitations.revoke_here, cluster, cluster.writer, cluster.node, cluster.clock)
+                ),
+                paths.QUERY.answered_by(partial(paths.measured, cluster, cluster.node, self.prober)),
+                NARROWEST.answered_by(partial(narrowest, cluster.node, cluster.gossip, cluster.clock)),
             ],
         )
         yield Hooks(

@@ -15,7 +15,9 @@ from meshd.plan.changes.kinds import Named
 from meshd.plan.host.forwarding import advice
 from meshd.runtime import wakeups
 from meshd.runtime.cluster import Cluster
+from meshd.runtime.gossip import Gossip
 from meshd.runtime.notify import notify
+from meshd.runtime.tables import Tables
 from meshd.swim.members import State
 
 DISK = AlarmKind("disk", check="state", fatal=True)
@@ -32,16 +34,16 @@ def problems(cluster: Cluster, mtu_watch: MtuWatch) -> list[Alarm]:
         here = [cluster.networks[id_] for id_ in cluster.networks_in_use() if id_ in cluster.networks]
         found += advice(cluster.forwarding, *(desired.outward(here, version) for version in (4, 6)))
     if trouble := cluster.gossip.trouble():
-        found.append(_unsent(cluster, trouble))
+        found.append(_unsent(cluster, cluster.gossip, trouble))
     found += unanswered(cluster.members[cluster.me], cluster.members.values(), cluster.node.seen_at)
     return found
 
 
-def _unsent(cluster: Cluster, trouble: str) -> Alarm:
+def _unsent(tables: Tables, gossip: Gossip, trouble: str) -> Alarm:
     """Return the alarm about a datagram that the kernel refused to send to a member or a seed."""
-    for member in cluster.members.values():
-        if member.address == cluster.gossip.unsent_to and member.state != State.LEFT:
-            ping = shell.meshctl("ping", cluster.host_name(member.id))
+    for member in tables.members.values():
+        if member.address == gossip.unsent_to and member.state != State.LEFT:
+            ping = shell.meshctl("ping", tables.host_name(member.id))
             return UNSENT(trouble, "to find the cause, run", remedy=ping)
     return UNSENT(trouble, "check this host's routes and firewall")
 

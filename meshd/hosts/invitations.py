@@ -16,10 +16,14 @@ import trio
 from meshd.errors import BadRequest, Conflict, NotFound, Unavailable
 from meshd.hosts import queries
 from meshd.model import Item, Kind, text_first, text_id
-from meshd.node import JoinAsked
+from meshd.node import JoinAsked, Node
 from meshd.node.gate import NotCurrent, amended, invitation, token_id
+from meshd.runtime.clock import Clock
 from meshd.runtime.cluster import Cluster
+from meshd.runtime.gossip import Gossip
 from meshd.runtime.query import Query, Request
+from meshd.runtime.tables import Tables
+from meshd.runtime.writer import RecordWriter
 from meshd.swim.members import State
 from meshd.wire.key_exchange import Answer
 from meshd.wire.keys import SECRET_BYTES, RingKey
@@ -79,68 +83,71 @@ async def invite(cluster: Cluster, request: InviteRequest) -> RingKey:
     """Create a single-use or expiring token, and return its key. Raises BadRequest, Unavailable (disk)."""
     if not (request.once or request.expires_s):
         raise BadRequest("once or expires_s is missing", "for the shared token: GET /v1/token")
-    now_ms = cluster.wall_ms()
+    now_ms = cluster.clock.wall_ms()
     key = RingKey(int.from_bytes(cluster.entropy(2), "big"), cluster.entropy(SECRET_BYTES))
     expires_ms = now_ms + 1000 * request.expires_s if request.expires_s else 0
     made = cluster.node.gate.token(key, once=request.once, expires_ms=expires_ms, now_ms=now_ms)
     async with _one_at_a_time:
         ended = [
-            item.key for item in cluster.store.live(Kind.INVITATION) if _long_over(cluster, item, now_ms)
+            item.key for item in cluster.store.live(Kind.INVITATION) if _long_over(cluster.node, item, now_ms)
         ]
-        await cluster.commit([made], ended)
+        await cluster.writer.commit([made], ended)
     return key
 
 
-def _long_over(cluster: Cluster, item: Item, now_ms: int) -> bool:
-    ended = cluster.node.gate.ended(invitation(item), now_ms)
+def _long_over(node: Node, item: Item, now_ms: int) -> bool:
+    ended = node.gate.ended(invitation(item), now_ms)
     ended_ms = invitation(item).expires_ms if ended == Answer.EXPIRED else item.version.counter
     return ended is not None and ended_ms < now_ms - REMEMBERED_MS
 
 
-async def bind_earlier(cluster: Cluster) -> None:
+async def bind_earlier(writer: RecordWriter, node: Node) -> None:
     """Tie tokens from an older meshd version to the current ring key, so that a rotation invalidates them.
 
     Call at start. Raises Unavailable (disk).
     """
     async with _one_at_a_time:
-        if bound := cluster.node.gate.bind_earlier_tokens():
-            await cluster.commit(bound)
+        if bound := node.gate.bind_earlier_tokens():
+            await writer.commit(bound)
 
 
-async def admit(cluster: Cluster, event: JoinAsked) -> None:
+async def admit(writer: RecordWriter, node: Node, gossip: Gossip, clock: Clock, event: JoinAsked) -> None:
     """Answer a host that presents a token, after recording its admission. Raises Unavailable (disk)."""
-    gate = cluster.node.gate
+    gate = node.gate
     async with _one_at_a_time:
-        if (applicant := gate.applicant(event.datagram, cluster.now())) is None:
+        if (applicant := gate.applicant(event.datagram, clock.now())) is None:
             return
         with contextlib.suppress(NotCurrent):  # the joining host will repeat its request
-            if records := gate.paperwork(applicant, cluster.wall_ms()):
-                await cluster.commit(records)
-            refusal = gate.judge(applicant, cluster.wall_ms())
+            if records := gate.paperwork(applicant, clock.wall_ms()):
+                await writer.commit(records)
+            refusal = gate.judge(applicant, clock.wall_ms())
             log.info(
                 "a host presented a join token", id=text_id(applicant.host), at=str(event.source),
                 token=token_id(applicant.token), refused="" if refusal is None else refusal.name.lower(),
             )  # fmt: skip
-            cluster.node.admit(applicant, event.source, cluster.now(), cluster.wall_ms())
-            cluster.gossip.pump()
+            node.admit(applicant, event.source, clock.now(), clock.wall_ms())
+            gossip.pump()
 
 
 async def listed(cluster: Cluster) -> Tokens:
     """List the shared token, and the tokens of every host that answers."""
     found, unanswered = await _ask_all(cluster, LIST, None)
-    shared = ListedToken(_shared_id(cluster), "shared", STATES[None], "", None, None, [])
+    shared = ListedToken(_shared_id(cluster.node), "shared", STATES[None], "", None, None, [])
     return Tokens([shared, *sorted(found, key=lambda each: (each.created or 0, each.id))], unanswered)
 
 
 async def revoke(cluster: Cluster, id_: str) -> ListedToken:
     """Revoke a token, whichever host created it. Raises NotFound, Conflict, Unavailable."""
-    if id_ == _shared_id(cluster):
+    if id_ == _shared_id(cluster.node):
         raise Conflict(
             "the shared token contains the ring key and stays valid until that key is rotated; "
             "nothing was changed",
             "to invalidate this token and all others: meshctl key rotate",
         )
-    found, unanswered = await revoke_here(cluster, id_), list[str]()
+    found, unanswered = (
+        await revoke_here(cluster, cluster.writer, cluster.node, cluster.clock, id_),
+        list[str](),
+    )
     if not found:
         found, unanswered = await _ask_all(cluster, REVOKE, id_)
     if found:
@@ -154,8 +161,8 @@ async def revoke(cluster: Cluster, id_: str) -> ListedToken:
     raise NotFound(f"no token {id_[:64]!r}", "meshctl token ls lists them")
 
 
-def _shared_id(cluster: Cluster) -> str:
-    return token_id(cluster.node.gate.shared_token(cluster.node.ring.key))
+def _shared_id(node: Node) -> str:
+    return token_id(node.gate.shared_token(node.ring.key))
 
 
 async def _ask_all(
@@ -168,31 +175,33 @@ async def _ask_all(
     return found, sorted(map(cluster.host_name, [*failed, *errors]))
 
 
-def _shown(cluster: Cluster, item: Item) -> ListedToken:
+def _shown(tables: Tables, node: Node, clock: Clock, item: Item) -> ListedToken:
     body = invitation(item)
     return ListedToken(
         id=token_id(item),
         kind="once" if body.once else "expiring",
-        state=STATES[cluster.node.gate.ended(body, cluster.wall_ms())],
-        host=cluster.host_name(cluster.me),
+        state=STATES[node.gate.ended(body, clock.wall_ms())],
+        host=tables.host_name(tables.me),
         created=body.created_ms / 1000 or None,
         expires=body.expires_ms / 1000 or None,
-        joined=[*map(cluster.host_name, body.admitted)],
+        joined=[*map(tables.host_name, body.admitted)],
     )
 
 
-async def revoke_here(cluster: Cluster, id_: str) -> list[ListedToken]:
+async def revoke_here(
+    tables: Tables, writer: RecordWriter, node: Node, clock: Clock, id_: str
+) -> list[ListedToken]:
     """Revoke a token and return it, if this host has issued it. Raises Unavailable (disk)."""
     async with _one_at_a_time:
-        now_ms = cluster.wall_ms()
-        meant = [item for item in cluster.store.live(Kind.INVITATION) if token_id(item) == id_]
+        now_ms = clock.wall_ms()
+        meant = [item for item in tables.store.live(Kind.INVITATION) if token_id(item) == id_]
         # Also make the token expire now, because after a downgrade, meshd would ignore the ``revoked`` field.
         revoked = [amended(item, now_ms, revoked=True, expires_ms=now_ms) for item in meant]
         if revoked:
-            await cluster.commit(revoked)
-    return [_shown(cluster, item) for item in revoked]
+            await writer.commit(revoked)
+    return [_shown(tables, node, clock, item) for item in revoked]
 
 
-async def issued_here(cluster: Cluster, _: None) -> list[ListedToken]:
+async def issued_here(tables: Tables, node: Node, clock: Clock, _: None) -> list[ListedToken]:
     """Answer another host's query for the tokens that this host has issued."""
-    return [_shown(cluster, item) for item in cluster.store.live(Kind.INVITATION)]
+    return [_shown(tables, node, clock, item) for item in tables.store.live(Kind.INVITATION)]

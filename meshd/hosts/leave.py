@@ -26,10 +26,14 @@ from meshd.model import Forgotten, Grant, HostId, Item, Kind, Rank, Version, tex
 from meshd.networks import peer_waits
 from meshd.networks.grant_requests import GrantRequests
 from meshd.networks.networks import relied_on
-from meshd.node import takeover
+from meshd.node import Node, takeover
 from meshd.node.dismissal import FORGOTTEN
+from meshd.runtime.alarms import Alarms
+from meshd.runtime.clock import Clock
 from meshd.runtime.cluster import Cluster
+from meshd.runtime.locks import Locks
 from meshd.runtime.tables import Tables
+from meshd.runtime.writer import RecordWriter
 from meshd.state.addresses.grants import grant_item
 from meshd.state.addresses.layout import Layout
 from meshd.state.addresses.singles import singles_of
@@ -87,7 +91,7 @@ async def leave(cluster: Cluster, endpoint_ctx: EndpointContext) -> Farewell:
     async with cluster.locks.planning:
         cluster.alarms.suspend_allocation("this host is leaving the cluster")
         try:
-            await _at_rest(cluster)
+            await _at_rest(cluster.locks)
             adopt_no_more(cluster, endpoint_ctx.adoption)
             await detach_all(endpoint_ctx, [*cluster.attachments])
             handed = await transfer(cluster, endpoint_ctx.address_ctx.grant_requests)
@@ -104,16 +108,16 @@ async def leave(cluster: Cluster, endpoint_ctx: EndpointContext) -> Farewell:
     return handed
 
 
-async def _at_rest(cluster: Cluster) -> None:
+async def _at_rest(locks: Locks) -> None:
     """Wait for the attaches in progress. Raises Unavailable after LEAVE_REST_S.
 
     Without this wait, an attach could finish after `leave` has released all endpoints. The new endpoint would
     then use an address that was transferred to another host.
     """
     with trio.move_on_after(LEAVE_REST_S):
-        while not cluster.locks.at_rest:  # noqa: ASYNC110 - many things end it, and it runs only once
+        while not locks.at_rest:  # noqa: ASYNC110 - many things end it, and it runs only once
             await trio.sleep(LEAVE_REST_STEP_S)
-    if not cluster.locks.at_rest:
+    if not locks.at_rest:
         raise Unavailable(
             f"an attach or detach has been in progress for {LEAVE_REST_S:g} s; nothing was released",
             "try again when it has finished (see meshctl events)",
@@ -121,7 +125,7 @@ async def _at_rest(cluster: Cluster) -> None:
 
 
 def _good_bye(cluster: Cluster) -> None:
-    cluster.node.leave(cluster.now())
+    cluster.node.leave(cluster.clock.now())
     cluster.gossip.pump()
     cluster.left.set()
 
@@ -135,7 +139,7 @@ async def end_forgotten(cluster: Cluster, adoption: Adoption, forgotten: Forgott
     cluster.alarms.report(FORGOTTEN(told(forgotten)))
     adopt_no_more(cluster, adoption)
     with trio.move_on_after(FORGOTTEN_LINGER_S):
-        while not cluster.node.in_sync(cluster.now()):  # noqa: ASYNC110 - changes with each probe
+        while not cluster.node.in_sync(cluster.clock.now()):  # noqa: ASYNC110 - changes with each probe
             await trio.sleep(LEAVE_ASK_S)
         cluster.reconciler.changed()
         await cluster.reconciler.settled()
@@ -149,7 +153,10 @@ async def transfer(cluster: Cluster, grant_requests: GrantRequests) -> Farewell:
     the grants. Raises Unavailable on a disk error, in which case nothing was transferred.
     """
     alive = [host for host in relied_on(cluster) if host != cluster.me]
-    if alive and (await peer_waits.unchecked(cluster) or cluster.alarms.state_in_doubt):
+    if alive and (
+        await peer_waits.unchecked(cluster.node, cluster.gossip, cluster.clock)
+        or cluster.alarms.state_in_doubt
+    ):
         log.warning("addresses stay with this host until it is forgotten, because its state may be outdated")
         alive = []
 
@@ -157,10 +164,10 @@ async def transfer(cluster: Cluster, grant_requests: GrantRequests) -> Farewell:
         return successor_of_leaving(cluster.grants, key, cluster.me, alive, alive)
 
     before = _given_before(cluster)
-    await _write_roots(cluster, {cluster.me})
+    await _write_roots(cluster, cluster.writer, {cluster.me})
     grants = transfers(cluster.grants, _networks(cluster), cluster.me, successor)
     if grants:
-        await cluster.commit(grants)
+        await cluster.writer.commit(grants)
     asked: dict[HostId, list[Item]] = {}
     for item in [*before, *grants]:
         for host in {*line(cluster.grants, item.id), _grant(item).owner} & {*alive}:
@@ -169,16 +176,16 @@ async def transfer(cluster: Cluster, grant_requests: GrantRequests) -> Farewell:
     return Farewell(_show(cluster, map(_grant, grants)), sorted(map(cluster.host_name, silent)))
 
 
-async def _write_roots(cluster: Cluster, creators: Collection[HostId]) -> None:
+async def _write_roots(tables: Tables, writer: RecordWriter, creators: Collection[HostId]) -> None:
     """Write the initial grant of single addresses for each network that one of ``creators`` created.
 
     Single addresses are allocated on their own, not as an IPv4 and IPv6 pair (state/addresses/singles.py). A
     network's creator initially owns them all without a grant, but a successor can inherit only addresses that
     a grant records.
     """
-    for item in list(cluster.store.live(Kind.NETWORK)) if creators else ():
-        if creator(cluster, item.id) in creators:
-            await write_root(cluster, item.id)
+    for item in list(tables.store.live(Kind.NETWORK)) if creators else ():
+        if creator(tables, item.id) in creators:
+            await write_root(tables, writer, item.id)
 
 
 def _given_before(tables: Tables) -> list[Item]:
@@ -204,22 +211,24 @@ class ForgetRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     fenced: bool = False
 
 
-async def forget(cluster: Cluster, request: ForgetRequest) -> tuple[Member, list[Handed]]:
+async def forget(
+    tables: Tables, writer: RecordWriter, clock: Clock, request: ForgetRequest
+) -> tuple[Member, list[Handed]]:
     """Remove a host from the cluster permanently. Return that host and the new owners of its address blocks.
 
     Its endpoints become void, its blocks go to its successors, and it can never rejoin with the same
     identity. Raises NotFound, BadRequest, Conflict, Unavailable (disk).
     """
-    member = named(cluster, request.host)
-    name = cluster.host_name(member.id)
-    if member.id == cluster.me:
+    member = named(tables, request.host)
+    name = tables.host_name(member.id)
+    if member.id == tables.me:
         raise Conflict("a host cannot forget itself", "meshctl leave")
-    if member.id in cluster.forgotten:
+    if member.id in tables.forgotten:
         # If a forgotten host runs again for a moment, it announces that it is alive, and later counts as
         # failed. Mark it as left again.
         if member.state == "failed" and request.fenced:
-            await cluster.commit([member.item(Rank.LEFT)])
-        return member, transferred(cluster, member.id)
+            await writer.commit([member.item(Rank.LEFT)])
+        return member, transferred(tables, member.id)
     if member.state in ("alive", "suspect"):
         hint = "to remove a running host, run on it: meshctl leave"
         raise Conflict(f"host {name} is {member.state}; nothing was changed", hint)
@@ -229,23 +238,25 @@ async def forget(cluster: Cluster, request: ForgetRequest) -> tuple[Member, list
             "nothing was changed"
         )
         raise BadRequest(what, "make sure that the host is off, then confirm with --fenced")
-    at_ms = cluster.wall_ms()
-    forgotten = Forgotten(member.facts.name, cluster.bare_name(cluster.me), at_ms)
-    record = Item(Kind.FORGOTTEN, member.id, Version(0, at_ms, cluster.me), forgotten)
-    return member, await give_up(cluster, member, [record, member.item(Rank.LEFT)])
+    at_ms = clock.wall_ms()
+    forgotten = Forgotten(member.facts.name, tables.bare_name(tables.me), at_ms)
+    record = Item(Kind.FORGOTTEN, member.id, Version(0, at_ms, tables.me), forgotten)
+    return member, await give_up(tables, writer, member, [record, member.item(Rank.LEFT)])
 
 
-async def give_up(cluster: Cluster, member: Member, records: Sequence[Item]) -> list[Handed]:
+async def give_up(
+    tables: Tables, writer: RecordWriter, member: Member, records: Sequence[Item]
+) -> list[Handed]:
     """Commit the records that forget or expel a host, and return the new owners of its address blocks.
 
     Raises Unavailable (disk).
     """
-    book, networks, forgotten = cluster.grants, _networks(cluster), cluster.forgotten
+    book, networks, forgotten = tables.grants, _networks(tables), tables.forgotten
     earlier = [
         host for host in sorted(forgotten) if takeover.inherited(book, networks, host, member.id, forgotten)
     ]
-    await cluster.commit(records)
-    return [handed for giver in (member.id, *earlier) for handed in transferred(cluster, giver)]
+    await writer.commit(records)
+    return [handed for giver in (member.id, *earlier) for handed in transferred(tables, giver)]
 
 
 def transferred(tables: Tables, giver: HostId) -> list[Handed]:
@@ -258,11 +269,11 @@ def transferred(tables: Tables, giver: HostId) -> list[Handed]:
     return _show(tables, map(_grant, due)) + _taken_over(tables, giver)
 
 
-def awaited(cluster: Cluster) -> list[str]:
+def awaited(tables: Tables, node: Node) -> list[str]:
     """Name the failed members that must return before any host may take over a forgotten host's addresses."""
-    networks = _networks(cluster)
-    pending = any(cluster.grants.owned(network, host) for host in cluster.forgotten for network in networks)
-    return peer_waits.absent(cluster) if pending else []
+    networks = _networks(tables)
+    pending = any(tables.grants.owned(network, host) for host in tables.forgotten for network in networks)
+    return peer_waits.absent(tables, node) if pending else []
 
 
 async def take_over(cluster: Cluster) -> None:
@@ -271,15 +282,15 @@ async def take_over(cluster: Cluster) -> None:
     Call when a host was forgotten, and periodically: a takeover waits until every member has answered.
     """
     alarm = None
-    if cluster.forgotten and not cluster.allocation_stopped:
-        await _write_roots(cluster, cluster.forgotten)
+    if cluster.forgotten and not cluster.alarms.allocation_stopped:
+        await _write_roots(cluster, cluster.writer, cluster.forgotten)
         due = partial(takeover.due, cluster.node, cluster.grants)
         if due(_networks(cluster)):
-            if await peer_waits.unheard(cluster):
-                alarm = _waiting(peer_waits.absent(cluster))
-            elif not cluster.allocation_stopped:
+            if await peer_waits.unheard(cluster.node, cluster.gossip, cluster.clock):
+                alarm = _waiting(peer_waits.absent(cluster, cluster.node))
+            elif not cluster.alarms.allocation_stopped:
                 # Compute the grants again, because syncing with the other members may have brought new ones.
-                await cluster.commit(due(_networks(cluster)))
+                await cluster.writer.commit(due(_networks(cluster)))
     cluster.alarms.update(TAKEOVER_WAITS, alarm)
 
 
@@ -294,23 +305,25 @@ def _waiting(hosts: Sequence[str]) -> Alarm | None:
     )
 
 
-async def hand_back(cluster: Cluster) -> None:
+async def hand_back(tables: Tables, writer: RecordWriter, node: Node, alarms: Alarms) -> None:
     """Give back address blocks that this host took over from a forgotten host, if the `forget` was undone.
 
     A `forget` is undone when the host on which it was run is expelled. Call periodically. Raises Unavailable
     (disk).
     """
-    if cluster.allocation_stopped or not cluster.grants.provisional:
+    if alarms.allocation_stopped or not tables.grants.provisional:
         return
-    grants, marks = takeover.withdrawn(cluster.node, cluster.grants, _networks(cluster))
+    grants, marks = takeover.withdrawn(node, tables.grants, _networks(tables))
     for grant in grants:
         # Record the grant before the commit, so that no attach uses the address block meanwhile.
-        cluster.grants.add(grant)
+        tables.grants.add(grant)
     if marks:
-        await cluster.commit(grants, marks)
+        await writer.commit(grants, marks)
 
 
-async def name_successors(cluster: Cluster, grant_requests: GrantRequests) -> None:
+async def name_successors(
+    tables: Tables, writer: RecordWriter, alarms: Alarms, grant_requests: GrantRequests
+) -> None:
     """Appoint successors (hosts that inherit a forgotten host's addresses) where a network has too few.
 
     Only the host that owns a network's first address appoints that network's successors.
@@ -318,33 +331,33 @@ async def name_successors(cluster: Cluster, grant_requests: GrantRequests) -> No
     Each successor must first confirm that it has all of the network's grants on disk. Call periodically,
     because membership changes. Raises Unavailable (disk).
     """
-    book, hosts, gone = cluster.grants, {*relied_on(cluster)}, cluster.gone()
+    book, hosts, gone = tables.grants, {*relied_on(tables)}, tables.gone()
 
     def due(network: bytes) -> Item | None:
-        return None if cluster.allocation_stopped else naming(book, network, cluster.me, hosts, gone)
+        return None if alarms.allocation_stopped else naming(book, network, tables.me, hosts, gone)
 
-    for network in _networks(cluster):
+    for network in _networks(tables):
         while (item := due(network)) is not None:
             known = book.sound_ones(network)
-            if any(cluster.store.get(Kind.GRANT, key) is None for key in known):
+            if any(tables.store.get(Kind.GRANT, key) is None for key in known):
                 break  # a grant that is still being written must not leave this host; try at the next call
-            if silent := await _lacking(cluster, grant_requests, _grant(item).successors, known):
+            if silent := await _lacking(tables, grant_requests, _grant(item).successors, known):
                 hosts -= silent
                 continue
             # If the grants changed during the wait, try again at the next call.
             if due(network) == item and book.sound_ones(network) == known:
                 # Add the grant now, so that tasks that run during the commit see the new successors.
                 book.add(item)
-                await cluster.commit([item])
+                await writer.commit([item])
             break
 
 
 async def _lacking(
-    cluster: Cluster, grant_requests: GrantRequests, hosts: Iterable[HostId], grants: Sequence[bytes]
+    tables: Tables, grant_requests: GrantRequests, hosts: Iterable[HostId], grants: Sequence[bytes]
 ) -> set[HostId]:
     """Ask ``hosts`` to confirm that they have stored ``grants``. Return those that do not confirm in time."""
     for some in range(0, len(grants), GRANTS_ASKED):
-        found = map(cluster.grants.grant, grants[some : some + GRANTS_ASKED])
+        found = map(tables.grants.grant, grants[some : some + GRANTS_ASKED])
         asked = [grant_item(grant) for grant in found if grant is not None]
         silent = await grant_requests.held_by(dict.fromkeys(hosts, asked), BLOCK_ASK_TIMEOUT_S)
         if silent:

@@ -11,7 +11,10 @@ from meshd.alarms import AlarmKind
 from meshd.config import MTU_HOSTS_NAMED
 from meshd.hosts import queries
 from meshd.model import HostId
+from meshd.node import Node
+from meshd.runtime.clock import Clock
 from meshd.runtime.cluster import Cluster
+from meshd.runtime.gossip import Gossip
 from meshd.runtime.query import Query
 from meshd.state.pathcheck import Mismatch, mismatches
 
@@ -25,15 +28,14 @@ MEASURED_TRIES = 140
 MEASURED_EVERY_S = 0.05
 
 
-async def measure(cluster: Cluster, host: HostId, *, restart: bool = True) -> int:
+async def measure(node: Node, gossip: Gossip, clock: Clock, host: HostId, *, restart: bool = True) -> int:
     """Measure the path MTU to a host. Return 0 if the host does not answer.
 
     Without ``restart``, a measurement that is already running is awaited instead.
     """
-    node = cluster.node
     if restart or not node.measuring(host):
-        node.measure_path(host, cluster.now())
-        cluster.gossip.pump()
+        node.measure_path(host, clock.now())
+        gossip.pump()
     for _ in range(MEASURED_TRIES):
         if not node.measuring(host):
             break
@@ -41,11 +43,11 @@ async def measure(cluster: Cluster, host: HostId, *, restart: bool = True) -> in
     return node.carries(host)
 
 
-async def narrowest(cluster: Cluster, asker: HostId) -> int:
+async def narrowest(node: Node, gossip: Gossip, clock: Clock, asker: HostId) -> int:
     """Measure the path to the host that asks, and return this host's smallest path MTU, or 0 if unknown."""
     # A trace may be waiting for this path. After a restart, it would time out and report too low an MTU.
-    back = await measure(cluster, asker, restart=False)
-    return min(filter(None, (back, *(path.mtu for path in cluster.node.paths.values()))), default=0)
+    back = await measure(node, gossip, clock, asker, restart=False)
+    return min(filter(None, (back, *(path.mtu for path in node.paths.values()))), default=0)
 
 
 class MtuWatch:
@@ -79,10 +81,10 @@ class MtuWatch:
         needed = max((each.needed for each in wrong if each.kind == "narrow"), default=0)
         if not needed:
             self._elsewhere, self._ask_at = 0, 0.0
-        elif cluster.now() >= self._ask_at:
-            self._ask_at = cluster.now() + ASK_EVERY_S
+        elif cluster.clock.now() >= self._ask_at:
+            self._ask_at = cluster.clock.now() + ASK_EVERY_S
             narrow = sorted((host for host in paths if paths[host] < needed), key=paths.__getitem__)
-            cluster.background(self._ask, cluster, narrow[:MTU_HOSTS_NAMED])
+            cluster.tasks.background(self._ask, cluster, narrow[:MTU_HOSTS_NAMED])
 
     async def _ask(self, cluster: Cluster, hosts: list[HostId]) -> None:
         told, _ = await queries.ask_all(cluster, hosts, NARROWEST, cluster.me)

@@ -213,7 +213,7 @@ class NarrowPaths:
         self._learned = {host: found[ip] for host, ip in vteps.items() if found.get(ip, needed) < needed}
         for host, mtu in self._learned.items():
             if before.get(host) != mtu and not cluster.node.measuring(host):
-                cluster.node.measure_path(host, cluster.now())
+                cluster.node.measure_path(host, cluster.clock.now())
                 cluster.gossip.pump()
 
     async def _program(self, own: bytes, wireguard_port: int) -> None:

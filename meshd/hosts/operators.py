@@ -81,7 +81,7 @@ async def obey(cluster: Cluster, own_record: OwnRecord, request: OperatorRequest
         )
     again = [*_signed_again(cluster, key, request.signatures)]
     await trust(cluster, own_record, key, *map(bytes.fromhex, request.former))
-    await cluster.commit(again)
+    await cluster.writer.commit(again)
     look(cluster)
     return operator(cluster)
 
@@ -102,7 +102,7 @@ def _signed_again(cluster: Cluster, key: bytes, signatures: dict[str, str]) -> I
         item, text = by_id[id_]
         if not signed(key, bytes.fromhex(signature), text):
             raise BadRequest(f"signatures: the signature for {id_} is not valid; nothing was changed")
-        yield expulsion.signed_again(item, bytes.fromhex(signature), cluster.wall_ms())
+        yield expulsion.signed_again(item, bytes.fromhex(signature), cluster.clock.wall_ms())
 
 
 async def learn_operator(cluster: Cluster, own_record: OwnRecord) -> None:

@@ -25,7 +25,7 @@ class OwnRecord:
         # The HOST record that peers should have for this host; None until start-up sets it.
         self.facts: HostFacts | None = None
         # The time from which peers can be assumed to know this host's current operator key.
-        self.operator_since = cluster.now()
+        self.operator_since = cluster.clock.now()
 
     async def publish(self, facts: HostFacts | None, draining: bool | None = None) -> None:
         """Publish this host's record if it has changed.
@@ -49,13 +49,13 @@ class OwnRecord:
             return
         # Base the version's counter on the wall clock, so that it keeps rising even if this host loses its
         # disk.
-        counter = max(held.version.counter + 1 if held is not None else 0, cluster.wall_ms())
+        counter = max(held.version.counter + 1 if held is not None else 0, cluster.clock.wall_ms())
         # The floor is the most significant part of the version. So if this host loses its disk and publishes
         # a lower floor, that record cannot replace the one that peers have.
         version = Version(
             max(held.version.incarnation if held is not None else 0, floor), counter, cluster.me
         )
-        await cluster.commit([Item(Kind.HOST, cluster.me, version, self.facts)])
+        await cluster.writer.commit([Item(Kind.HOST, cluster.me, version, self.facts)])
 
     async def uphold(self) -> None:
         """Republish this host's record if peers have a different one, as after a disk error or state loss.
@@ -71,7 +71,7 @@ class OwnRecord:
         """Trust this operator public key, also across restarts. Raises Unavailable on a disk error."""
         cluster = self._cluster
         if operator != cluster.operator:
-            self.operator_since = cluster.now() + OPERATOR_SPREADS_S
+            self.operator_since = cluster.clock.now() + OPERATOR_SPREADS_S
         cluster.operator, cluster.former_operators = operator, former
         await self.publish(self.facts)
 
@@ -90,10 +90,10 @@ class OwnRecord:
                 "another daemon used this host's identity, "
                 "and this host does not know yet which addresses it gave away"
             )
-            cluster.node.distrust(why, cluster.now())
+            cluster.node.distrust(why, cluster.clock.now())
             cluster.gossip.pump()
             cluster.alarms.clear(CLONED)
 
     @property
     def _clone_silent_s(self) -> float:
-        return self._cluster.now() - self._cluster.node.swim.clone_heard_at
+        return self._cluster.clock.now() - self._cluster.node.swim.clone_heard_at

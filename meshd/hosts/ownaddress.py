@@ -252,7 +252,7 @@ class OwnAddress:
         cluster = self._cluster
         keep_junk_out(udp, cluster.node.sealer.tag)
         cluster.gossip.rebind(udp)
-        cluster.streams.rebind(trio.SocketListener(trio.socket.from_stdlib_socket(tcp)))
+        cluster.peers.streams.rebind(trio.SocketListener(trio.socket.from_stdlib_socket(tcp)))
         log.warning("the underlay's address changed", before=str(self._bound), now=str(address))
         self._bound = address
         cluster.own_vtep(address.packed)
@@ -265,5 +265,5 @@ class OwnAddress:
         log.warning("this host's advertised address changed", before=str(self._told), now=str(address))
         cluster.events.publish("address-changed", before=self._told.host, address=address.host)
         self._told = address
-        cluster.node.move(address, cluster.now())
+        cluster.node.move(address, cluster.clock.now())
         cluster.gossip.pump()

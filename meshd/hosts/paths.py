@@ -9,8 +9,10 @@ import trio
 from meshd.hosts import queries
 from meshd.model import HostId, text_id
 from meshd.monitor.prober import Prober, transport
+from meshd.node import Node
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.query import Query
+from meshd.runtime.tables import Tables
 
 
 class Measured(msgspec.Struct, frozen=True, array_like=True):
@@ -55,12 +57,12 @@ class Paths(msgspec.Struct, frozen=True):
 QUERY = Query("paths", NoneType, dict[str, Measured])
 
 
-async def measured(cluster: Cluster, prober: Prober, _: None) -> dict[str, Measured]:
+async def measured(tables: Tables, node: Node, prober: Prober, _: None) -> dict[str, Measured]:
     """Return this host's measurements of the path to each live peer, in answer to a query."""
     found, outages = {}, prober.outages()
-    for host in cluster.alive():
-        if host != cluster.me:
-            member, path = cluster.members[host], cluster.node.paths.get(host)
+    for host in tables.alive():
+        if host != tables.me:
+            member, path = tables.members[host], node.paths.get(host)
             rtt_ms = None if member.rtt_s is None else round(member.rtt_s * 1000, 3)
             sizes = (0, 0) if path is None else (path.mtu, path.tried)
             broken = tuple(transport(each.encrypted) for each in outages if each.target == host)

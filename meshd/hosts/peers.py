@@ -45,14 +45,14 @@ def check_tcp(cluster: Cluster) -> None:
 
     Only peers whose latest connection failed are tried again, so a healthy cluster sends nothing for this.
     """
-    failures = cluster.streams.failures
+    failures = cluster.peers.streams.failures
     for host in [*failures]:
         if (member := cluster.members.get(host)) is None or member.state not in PARTICIPATES:
             del failures[host]
-        elif member.state == State.SUSPECT or member.restarting(cluster.now()):
+        elif member.state == State.SUSPECT or member.restarting(cluster.clock.now()):
             failures[host] = 0  # its daemon may be down, so these failures say nothing about TCP
     for host in [*failures][:TCP_RETRIES]:
-        cluster.background(cluster.streams.check, host, cluster.members[host].address)
+        cluster.tasks.background(cluster.peers.streams.check, host, cluster.members[host].address)
     names = sorted(cluster.host_name(host) for host, count in failures.items() if count >= TCP_FAILURES)
     if not names:
         cluster.alarms.clear(NO_TCP)
@@ -77,7 +77,7 @@ class NoPeersWatch:
         if not others or len(cluster.alive()) > 1:
             self._since = None
             return None
-        now = cluster.now()
+        now = cluster.clock.now()
         if self._since is None:
             self._since = now
         if now - self._since < SOLITUDE_TOLD_S:

@@ -18,6 +18,7 @@ from meshd.errors import MeshdError, Unavailable
 from meshd.messages import QUERY_MAX_BYTES, Reply
 from meshd.model import HostId
 from meshd.runtime.cluster import Cluster
+from meshd.runtime.peers import Peers
 from meshd.runtime.query import Answer, Query, Request
 from meshd.runtime.streams import FAILURES
 
@@ -40,13 +41,13 @@ class Results(NamedTuple, Generic[K, Answer]):
     errors: dict[K, str]  # why there is no answer
 
 
-async def answer(cluster: Cluster, name: str, body: bytes) -> list[Reply]:
+async def answer(peers: Peers, name: str, body: bytes) -> list[Reply]:
     """Answer another host's query."""
-    if name not in cluster.hooks.queries:
+    if name not in peers.handlers:
         return [
             Reply(b"", f"its meshd version does not support the query {name[:32]!r}: upgrade meshd there")
         ]
-    query, function = cluster.hooks.queries[name]
+    query, function = peers.handlers[name]
     try:
         request = msgspec.json.decode(body, type=query.request)
     except ValueError as error:  # includes msgspec's decoding errors
@@ -65,16 +66,18 @@ async def answer(cluster: Cluster, name: str, body: bytes) -> list[Reply]:
 async def ask(cluster: Cluster, host: HostId, query: Query[Request, Answer], request: Request) -> Answer:
     """Send a query to ``host``, which may be this host. Raises Unavailable, with the reason, if it fails."""
     body = msgspec.json.encode(request)
-    address, called = cluster.node.address_of(host), cluster.host_name(host)
-    if host == cluster.me:
-        replies = await answer(cluster, query.name, body)
+    address, called = cluster.peers.address_of(host), cluster.peers.tables.host_name(host)
+    if host == cluster.peers.tables.me:
+        replies = await answer(cluster.peers, query.name, body)
     elif address is None:
         raise Unavailable(f"the address of host {called} is not known")
     else:
         try:
-            async with cluster.locks.query_streams:
+            async with cluster.peers.query_streams:
                 with trio.fail_after(query.timeout_s + TRANSIT_S):
-                    replies = await cluster.streams.query(host, address, messages.Query(query.name, body))
+                    replies = await cluster.peers.streams.query(
+                        host, address, messages.Query(query.name, body)
+                    )
         except FAILURES:
             raise Unanswered(
                 f"host {called} does not answer at {address} over TCP: the network may block or lose "
@@ -99,9 +102,9 @@ async def ask_live(
     cluster: Cluster, hosts: Iterable[HostId], query: Query[Request, Answer], request: Request
 ) -> Results[HostId, Answer]:
     """Like ``ask_all``, but give hosts that are known to be down an error instead of waiting for them."""
-    wanted, alive = set(hosts), set(cluster.alive())
+    wanted, alive = set(hosts), set(cluster.peers.tables.alive())
     answers, errors = await ask_all(cluster, wanted & alive, query, request)
-    down = {host: f"host {cluster.host_name(host)} is down" for host in wanted - alive}
+    down = {host: f"host {cluster.peers.tables.host_name(host)} is down" for host in wanted - alive}
     return Results(answers, errors | down)
 
 

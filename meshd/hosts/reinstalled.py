@@ -20,6 +20,8 @@ from meshd.hosts.address_checks import HEARD_S, SHARED
 from meshd.model import text_first, text_id
 from meshd.plan import names
 from meshd.plan.changes.kinds import LINK
+from meshd.runtime.alarms import Alarms
+from meshd.runtime.clock import Clock
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.tables import Tables
 from meshd.swim.members import PARTICIPATES, Member, State
@@ -69,10 +71,12 @@ async def succeed(cluster: Cluster) -> None:
         return
     for before in found:
         log.warning("this host was reinstalled: forgetting its previous identity", id=text_id(before.id))
-        await leave.forget(cluster, leave.ForgetRequest(text_id(before.id), fenced=True))
+        await leave.forget(
+            cluster, cluster.writer, cluster.clock, leave.ForgetRequest(text_id(before.id), fenced=True)
+        )
 
 
-def unsettled(cluster: Cluster) -> Alarm | None:
+def unsettled(tables: Tables, alarms: Alarms, clock: Clock) -> Alarm | None:
     """Return an alarm about failed hosts whose address a different machine may have taken.
 
     An operator must confirm that they are off before they can be forgotten.
@@ -80,16 +84,16 @@ def unsettled(cluster: Cluster) -> Alarm | None:
     Hosts that were heard recently are left out, because they are evidently running. There is no alarm while
     two hosts share an address, or while this host has no live peer and so cannot tell which hosts are off.
     """
-    if cluster.alarms.is_active(SHARED) or len(cluster.alive()) < 2:
+    if alarms.is_active(SHARED) or len(tables.alive()) < 2:
         return None
-    lately = cluster.now() - HEARD_S
+    lately = clock.now() - HEARD_S
     found = {}
-    for before, now in replaced(cluster.members.values()):
+    for before, now in replaced(tables.members.values()):
         silent = before.last_seen is None or before.last_seen < lately
-        if silent and not same_machine(cluster, before, now):
-            name = cluster.host_name(before.id)
+        if silent and not same_machine(tables, before, now):
+            name = tables.host_name(before.id)
             found[name] = (
-                f"{cluster.host_name(now.id)} at {now.address.host} has replaced {name}, "
+                f"{tables.host_name(now.id)} at {now.address.host} has replaced {name}, "
                 "which failed and still owns addresses"
             )
     if not found:

@@ -20,6 +20,7 @@ from meshd.hosts import admission_checks
 from meshd.hosts.expiry import Expiry
 from meshd.hosts.ownaddress import OwnAddress
 from meshd.hosts.seeds import Parsed, Seeds, parse_all
+from meshd.node import Node
 from meshd.runtime.cluster import Cluster
 from meshd.storage import files
 from meshd.wire import keys
@@ -101,7 +102,9 @@ async def reload(cluster: Cluster, seeds: Seeds, own_address: OwnAddress, expiry
     source = cluster.source
     wanted, resolved, named = await in_thread(_read, source)
     token = await in_thread(admission_checks.read_token, Path(wanted.gossip.keyring))
-    notes = [] if named is None else _keyring_notes(cluster, wanted.gossip.keyring, named)
+    notes = (
+        [] if named is None else _keyring_notes(cluster.settings, cluster.node, wanted.gossip.keyring, named)
+    )
     found = [*differences(cluster.settings, wanted)]
     changed = [each for each in found if each.key in LIVE]
     restart = [each for each in found if each.key not in LIVE]
@@ -110,9 +113,9 @@ async def reload(cluster: Cluster, seeds: Seeds, own_address: OwnAddress, expiry
     seeds.use(resolved)
     cluster.node.use_seeds(seeds.addresses)
     if token is not None:
-        cluster.node.ring_talk.offer(*token, cluster.now())
+        cluster.node.ring_talk.offer(*token, cluster.clock.now())
         admission_checks.look(cluster)
-    cluster.node.measure_paths(cluster.now())  # the operator may have changed the underlay's MTU too
+    cluster.node.measure_paths(cluster.clock.now())  # the operator may have changed the underlay's MTU too
     cluster.gossip.pump()
     cluster.use(settings)
     expiry.check()
@@ -141,15 +144,15 @@ def _read_keyring(path: Path) -> keys.Keyring | None:
     return keys.parse_keyring(files.read_operators(path), str(path))
 
 
-def _keyring_notes(cluster: Cluster, path: str, named: keys.Keyring) -> list[str]:
+def _keyring_notes(settings: Settings, node: Node, path: str, named: keys.Keyring) -> list[str]:
     """Return a note for the operator if the keyring file at ``path`` differs from the keyring in use."""
-    live = cluster.node.sealer.keyring
+    live = node.sealer.keyring
     if named == live:
         return []
     unused = [f"{key.id:04x}" for key in named.keys if live.get(key.id) != key]
     names = ", ".join(unused)
     what = f"has key {names}, which this host does not use" if unused else "differs from the keyring in use"
-    state_dir = cluster.settings.host.state_dir
+    state_dir = settings.host.state_dir
     why = (
         f"the current keyring is stored in {state_dir}, and this file only initialises it at the first start"
     )

@@ -10,7 +10,9 @@ import trio
 
 from meshd.errors import Conflict, StateError, Unavailable
 from meshd.model import HostId, text_first
+from meshd.node import Node
 from meshd.runtime.cluster import Cluster
+from meshd.runtime.tables import Tables
 from meshd.storage import files
 from meshd.storage.bootcopy import BootCopy
 from meshd.swim.members import State
@@ -66,32 +68,32 @@ class RingFile:
         files.write(self._path, text)
 
 
-def listed(cluster: Cluster) -> list[ListedKey]:
+def listed(tables: Tables, node: Node) -> list[ListedKey]:
     """List the ring keys of this host."""
-    ring, sealer = cluster.node.sealer.keyring, cluster.node.sealer
-    alive = [host for host in cluster.alive() if host != cluster.me]
+    ring, sealer = node.sealer.keyring, node.sealer
+    alive = [host for host in tables.alive() if host != tables.me]
     used = Counter([ring.primary.id, *(sealer.ring_key_of(host) for host in alive)])
     # The newest ring key is listed as "installed" only during a rotation. Otherwise it is also the key that
     # this host sends with, and "primary" overrides "installed".
-    states = {cluster.node.ring.key.id: "installed", ring.primary.id: "primary"}
+    states = {node.ring.key.id: "installed", ring.primary.id: "primary"}
     return [ListedKey(f"{key.id:04x}", states.get(key.id, "retired"), used[key.id]) for key in ring.keys]
 
 
 async def rotate(cluster: Cluster, ring_file: RingFile, request: RotateRequest) -> list[ListedKey]:
     """Give the cluster a new ring key. Raises Conflict if a host could not receive it, or Unavailable."""
-    check_up_to_date(cluster)
+    check_up_to_date(cluster.node)
     if not request.leave_out:
         check_all_follow(cluster)
     await change(cluster, ring_file)
-    return listed(cluster)
+    return listed(cluster, cluster.node)
 
 
 async def change(cluster: Cluster, ring_file: RingFile) -> None:
     """Create a new ring key, store it, and then announce it. Raises Unavailable (disk)."""
-    record = cluster.node.rotate(cluster.now(), cluster.wall_ms())
+    record = cluster.node.rotate(cluster.clock.now(), cluster.clock.wall_ms())
     cluster.gossip.pump()
     await ring_file.keep(cluster)
-    await cluster.commit([record])
+    await cluster.writer.commit([record])
 
 
 async def change_if_due(cluster: Cluster, ring_file: RingFile) -> None:
@@ -101,14 +103,14 @@ async def change_if_due(cluster: Cluster, ring_file: RingFile) -> None:
 
     Call periodically. Raises Unavailable (disk).
     """
-    if cluster.node.ring_key_due(cluster.now()):
+    if cluster.node.ring_key_due(cluster.clock.now()):
         log.info("a new ring key is due: the current key was created before all expelled hosts were known")
         await change(cluster, ring_file)
 
 
-def check_up_to_date(cluster: Cluster) -> None:
+def check_up_to_date(node: Node) -> None:
     """Raise Unavailable if this host has heard of an expulsion, but lacks some of the related records."""
-    if not cluster.node.ring.can_make(cluster.node.authority):
+    if not node.ring.can_make(node.authority):
         raise Unavailable(
             "this host has not received all records of the latest expulsion yet, or is not admitted; "
             "nothing was changed",

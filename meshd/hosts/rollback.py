@@ -47,7 +47,7 @@ class Watch:
 
         After a new session, checks pause for REST_S. A jump during that pause is detected when it ends.
         """
-        now = self._cluster.now()
+        now = self._cluster.clock.now()
         if now >= self._rests_until and (step := self._clocks.step()):
             self._cluster.node.renew(f"the wall clock jumped by {step:+.1f} s", now)
             self._cluster.gossip.pump()

@@ -16,7 +16,10 @@ from meshd.hosts.views import DrainShape, ExpelledShape, ForgottenShape, MemberS
 from meshd.http.exchange import Response
 from meshd.http.route import NOTHING, SWITCH, Call, Content, EmptyShape, Query, Route, json_response
 from meshd.model import text_id
+from meshd.node import Node
+from meshd.runtime.clock import Clock
 from meshd.runtime.cluster import Cluster
+from meshd.runtime.tables import Tables
 
 ROTATE_EVERYWHERE = ringkeys.RotateRequest()
 GONE_TOO = Query("all", "0 omits hosts that left or were forgotten. The default is 1.", SWITCH)
@@ -43,23 +46,21 @@ async def _reload(
         raise ConfigError(f"{error.what}; nothing was changed", error.hint) from None
 
 
-async def _drain(
-    cluster: Cluster, own_record: OwnRecord, call: Call, body: EmptyShape = NOTHING
-) -> DrainShape:
+async def _drain(tables: Tables, own_record: OwnRecord, call: Call, body: EmptyShape = NOTHING) -> DrainShape:
     """Stop accepting new endpoints on this host."""
-    return await _set_draining(cluster, own_record, draining=True)
+    return await _set_draining(tables, own_record, draining=True)
 
 
 async def _undrain(
-    cluster: Cluster, own_record: OwnRecord, call: Call, body: EmptyShape = NOTHING
+    tables: Tables, own_record: OwnRecord, call: Call, body: EmptyShape = NOTHING
 ) -> DrainShape:
     """Accept new endpoints on this host again."""
-    return await _set_draining(cluster, own_record, draining=False)
+    return await _set_draining(tables, own_record, draining=False)
 
 
-async def _set_draining(cluster: Cluster, own_record: OwnRecord, *, draining: bool) -> DrainShape:
+async def _set_draining(tables: Tables, own_record: OwnRecord, *, draining: bool) -> DrainShape:
     await own_record.drain(draining)
-    return DrainShape(draining, hostaccess.left_to_drain(cluster))
+    return DrainShape(draining, hostaccess.left_to_drain(tables))
 
 
 async def _leave(
@@ -71,15 +72,15 @@ async def _leave(
     return await leave.leave(cluster, endpoint_ctx)
 
 
-async def _list_members(cluster: Cluster, call: Call) -> list[MemberShape]:
+async def _list_members(tables: Tables, node: Node, clock: Clock, call: Call) -> list[MemberShape]:
     """List the cluster's hosts as this host sees them."""
-    return views.members(cluster, gone=call.switch("all", default=True))
+    return views.members(tables, node, clock, gone=call.switch("all", default=True))
 
 
 async def _forget_host(cluster: Cluster, call: Call, body: leave.ForgetRequest) -> ForgottenShape:
     """Remove a host that is permanently off, and hand its address blocks to other hosts."""
-    member, blocks = await leave.forget(cluster, body)
-    return ForgottenShape(text_id(member.id), member.facts.name, blocks, leave.awaited(cluster))
+    member, blocks = await leave.forget(cluster, cluster.writer, cluster.clock, body)
+    return ForgottenShape(text_id(member.id), member.facts.name, blocks, leave.awaited(cluster, cluster.node))
 
 
 async def _draft_expulsion(cluster: Cluster, call: Call) -> expel.Draft:
@@ -96,7 +97,7 @@ async def _expel_host(
     staying = expel.staying(cluster, member.id)
     left_out = sorted(map(cluster.host_name, (before & cluster.gone()) - {member.id}))
     earlier = [each.name for each in staying if not each.upgraded]
-    waiting = leave.awaited(cluster)
+    waiting = leave.awaited(cluster, cluster.node)
     return ExpelledShape(text_id(member.id), member.facts.name, blocks, waiting, staying, earlier, left_out)
 
 
@@ -112,9 +113,9 @@ async def _trust_operator(
     return await operators.obey(cluster, own_record, body)
 
 
-async def _list_keys(cluster: Cluster, call: Call) -> list[ringkeys.ListedKey]:
+async def _list_keys(tables: Tables, node: Node, call: Call) -> list[ringkeys.ListedKey]:
     """List the ids and states of the ring keys that this host holds."""
-    return ringkeys.listed(cluster)
+    return ringkeys.listed(tables, node)
 
 
 async def _rotate_key(

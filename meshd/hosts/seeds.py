@@ -143,8 +143,8 @@ class Seeds:
         if not away:
             self._alone_since = None
         elif self._alone_since is None:
-            self._alone_since = cluster.now()
-        silent = self._alone_since is not None and cluster.now() - self._alone_since >= SOLITUDE_TOLD_S
+            self._alone_since = cluster.clock.now()
+        silent = self._alone_since is not None and cluster.clock.now() - self._alone_since >= SOLITUDE_TOLD_S
         unanswered = UNANSWERED(
             f"none of the seeds answers: {text_first(away, PEERS_NAMED_MAX)}",
             "check that meshd is running there with the same key as this host, "

@@ -7,7 +7,10 @@ import msgspec
 from meshd.hosts.expel import Staying
 from meshd.hosts.leave import Handed
 from meshd.model import Address, HostId, text_id
+from meshd.node import Node
+from meshd.runtime.clock import Clock
 from meshd.runtime.cluster import Cluster
+from meshd.runtime.tables import Tables
 from meshd.swim.members import Member
 from meshd.wire.keys import RingKey, cluster_secret, format_key
 
@@ -83,9 +86,9 @@ class DrainShape(msgspec.Struct, frozen=True):
     endpoints: int
 
 
-def member(cluster: Cluster, found: Member, away: Set[HostId]) -> MemberShape:
+def member(tables: Tables, node: Node, clock: Clock, found: Member, away: Set[HostId]) -> MemberShape:
     """Describe one member. ``away`` holds the hosts that have left or were forgotten."""
-    now, mine = cluster.now(), found.id == cluster.me
+    now, mine = clock.now(), found.id == tables.me
     seen = 0.0 if mine else None if found.last_seen is None else round(max(0.0, now - found.last_seen), 3)
     return MemberShape(
         id=text_id(found.id),
@@ -100,24 +103,24 @@ def member(cluster: Cluster, found: Member, away: Set[HostId]) -> MemberShape:
         rtt_ms=None if found.rtt_s is None else round(found.rtt_s * 1000, 3),
         version=found.facts.software,
         last_seen_s=seen,
-        path_mtu=path.mtu if (path := cluster.node.paths.get(found.id)) is not None else None,
-        forgotten=found.id in cluster.forgotten,
-        gone=found.id in cluster.forgotten
+        path_mtu=path.mtu if (path := node.paths.get(found.id)) is not None else None,
+        forgotten=found.id in tables.forgotten,
+        gone=found.id in tables.forgotten
         or (found.id in away and (found.last_seen is None or now - found.last_seen > LEFT_SHOWN_S)),
-        expelled=found.id in cluster.node.authority.expelled,
-        admitted=found.id not in cluster.store.shut_out,
-        draining=(facts := cluster.hosts.get(found.id)) is not None and facts.draining,
+        expelled=found.id in node.authority.expelled,
+        admitted=found.id not in tables.store.shut_out,
+        draining=(facts := tables.hosts.get(found.id)) is not None and facts.draining,
     )
 
 
-def members(cluster: Cluster, *, gone: bool = True) -> list[MemberShape]:
+def members(tables: Tables, node: Node, clock: Clock, *, gone: bool = True) -> list[MemberShape]:
     """List the members, sorted by name and id.
 
     Hosts that were forgotten, or left a while ago, are included only if ``gone`` is true.
     """
-    ordered = sorted(cluster.members.values(), key=lambda m: (m.facts.name, m.id))
-    away = cluster.gone()
-    shown = [member(cluster, found, away) for found in ordered]
+    ordered = sorted(tables.members.values(), key=lambda m: (m.facts.name, m.id))
+    away = tables.gone()
+    shown = [member(tables, node, clock, found, away) for found in ordered]
     return [each for each in shown if gone or not each.gone]
 
 

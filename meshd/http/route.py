@@ -23,7 +23,6 @@ from meshd.errors import BadRequest, NotFound
 from meshd.http.body import decode
 from meshd.http.exchange import JSON, Request, Response
 from meshd.model import HostId
-from meshd.runtime.cluster import Cluster
 from meshd.runtime.tables import Tables
 from meshd.state.lookup import hosts_meant
 
@@ -48,7 +47,6 @@ NOTHING, REMOVED = EmptyShape(), RemovedShape(removed=True)
 class Call(NamedTuple):
     """The context passed to a handler."""
 
-    cluster: Cluster
     request: Request
     path_value: str  # the percent-decoded value of the path's variable, such as {network}, or ""
 

@@ -181,7 +181,7 @@ class PodEnforcer:
             raise Unavailable(error.what.replace("was started", "was changed"), error.hint) from None
 
     def _start(self) -> None:
-        entries, self.since = self._saved.read(), self._cluster.now()
+        entries, self.since = self._saved.read(), self._cluster.clock.now()
         self.pods = pods = Pods(self.tables)
         for entry in entries:
             if isinstance(entry, Update):
@@ -196,7 +196,7 @@ class PodEnforcer:
         self._saved.rewrite()
         self._relabel_soon(pods.local())
         self._running, self.link = trio.CancelScope(), self._new_link()
-        self._cluster.spawn(self._run, pods, self._running)
+        self._cluster.tasks.spawn(self._run, pods, self._running)
 
     def _stop(self) -> None:
         self._running.cancel()
@@ -229,7 +229,7 @@ class PodEnforcer:
             try:
                 for id_ in pods.local_endpoints(key):
                     if pods.rules and (pod := pods.rules.pods.get(key)):
-                        await labels.relabel(cluster, id_, pod)
+                        await labels.relabel(cluster, cluster.writer, cluster.locks, id_, pod)
             except Unavailable:
                 self._relabel.add(key)
                 raise
@@ -277,4 +277,4 @@ class PodEnforcer:
             yield Confirmed(self.confirmed_at)
 
     def _now(self) -> float:
-        return self._cluster.wall_ms() / 1000
+        return self._cluster.clock.wall_ms() / 1000

@@ -35,5 +35,5 @@ class KubernetesFeature(Feature):
             },
             jobs=[Job(partial(health.update_alarms, cluster, enforcer))],
             queries=[QUERY.answered_by(self.verdicts.answer)],
-            checks=[partial(health.findings, cluster, enforcer)],
+            checks=[partial(health.findings, cluster, cluster.alarms, enforcer)],
         )

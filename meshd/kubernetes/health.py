@@ -10,8 +10,10 @@ from meshd.alarms import AlarmKind
 from meshd.kubernetes import labels
 from meshd.kubernetes.enforcer import LOAD_MODULE, NO_BRIDGE_NETFILTER, PodEnforcer
 from meshd.model import text_first
+from meshd.runtime.alarms import Alarms
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.hooks import OK, WARN, Finding
+from meshd.runtime.tables import Tables
 from meshd.state import labels as limits
 from meshd.state.networks.kubernetes import is_kubernetes
 
@@ -56,14 +58,14 @@ def state(enforcer: PodEnforcer) -> NetworkPolicyShape:
     )
 
 
-def findings(cluster: Cluster, enforcer: PodEnforcer) -> Iterator[Finding]:
+def findings(tables: Tables, alarms: Alarms, enforcer: PodEnforcer) -> Iterator[Finding]:
     """Say whether policies are enforced, if there is a pod network. Alarms report all faults."""
     now = state(enforcer)
     if now.enforcing:
-        if not any(alarm.kind.check == CHECK for alarm in cluster.alarms.active()):
+        if not any(alarm.kind.check == CHECK for alarm in alarms.active()):
             detail = f"enforced: {now.isolated} of this node's {now.pods} pods are isolated"
             yield Finding(CHECK, WARN if now.problem else OK, now.problem or detail)
-    elif any(is_kubernetes(each) and not each.removing for each in cluster.networks.values()):
+    elif any(is_kubernetes(each) and not each.removing for each in tables.networks.values()):
         detail = (
             "NetworkPolicy objects are not enforced for this node's pods; "
             "to change that, see meshctl kubernetes setup --help"
@@ -77,7 +79,7 @@ def update_alarms(cluster: Cluster, enforcer: PodEnforcer) -> None:
     if (
         enforcer.enforcing
         and enforcer.problem
-        and min(age_s or 1e9, cluster.now() - enforcer.since) > GRACE_S
+        and min(age_s or 1e9, cluster.clock.now() - enforcer.since) > GRACE_S
     ):
         effect = "there are no NetworkPolicy rules yet, so running pods are not updated"
         if enforcer.confirmed_at is not None:

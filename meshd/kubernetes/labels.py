@@ -8,7 +8,9 @@ import msgspec
 from meshd.endpoints.records import following, own_item
 from meshd.kubernetes.protocol import LocalPod
 from meshd.model import Attachment, Endpoint, EndpointId, Kind
-from meshd.runtime.cluster import Cluster
+from meshd.runtime.locks import Locks
+from meshd.runtime.tables import Tables
+from meshd.runtime.writer import RecordWriter
 from meshd.state import labels
 from meshd.state.labels import Labels
 
@@ -45,10 +47,10 @@ def recombine(endpoint: Endpoint, attachment: Attachment, pod: LocalPod) -> Comb
     return combine(given, pod.labels)
 
 
-async def relabel(cluster: Cluster, id_: EndpointId, pod: LocalPod) -> None:
+async def relabel(tables: Tables, writer: RecordWriter, locks: Locks, id_: EndpointId, pod: LocalPod) -> None:
     """Update a local endpoint's records, if it belongs to ``pod``. Raises Unavailable on a disk error."""
-    async with cluster.locks.plugging(id_):
-        first, second = own_item(cluster, id_), cluster.store.get(Kind.ATTACHMENT, id_)
+    async with locks.plugging(id_):
+        first, second = own_item(tables, id_), tables.store.get(Kind.ATTACHMENT, id_)
         if not (
             first and isinstance(first.body, Endpoint) and second and isinstance(second.body, Attachment)
         ):
@@ -60,5 +62,5 @@ async def relabel(cluster: Cluster, id_: EndpointId, pod: LocalPod) -> None:
             (first, msgspec.structs.replace(first.body, labels=combined.labels, pod_uid=pod.uid)),
             (second, msgspec.structs.replace(second.body, pod_labels=combined.copied)),
         )
-        if changed := [following(cluster, item, body) for item, body in bodies if body != item.body]:
-            await cluster.commit(changed)
+        if changed := [following(tables, writer, item, body) for item, body in bodies if body != item.body]:
+            await writer.commit(changed)

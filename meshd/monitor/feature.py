@@ -44,11 +44,10 @@ class MonitorFeature(Feature):
         cluster, prober = self.cluster, self.prober
         path_records = (Kind.ENDPOINT, Kind.NETWORK, Kind.SERVICE, Kind.MEMBER, Kind.HOST)
         yield Hooks(
-            parts=[prober, self.local_checks],
             jobs=[Job(self.local_checks.run)],
             on_record=dict.fromkeys(path_records, prober.changed),
             on_event={LinkCut: prober.link_changed},
-            on_message={PathAsk: cluster.in_background(prober.answer), PathAnswer: prober.answered},
+            on_message={PathAsk: cluster.tasks.in_background(prober.answer), PathAnswer: prober.answered},
             tasks=[prober.run],
             rulesets=[prober.ruleset],
             queries=[QUERY.answered_by(prober.answer_query)],

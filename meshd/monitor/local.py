@@ -94,10 +94,10 @@ class LocalChecks:
         Returns an empty list if the previous batch was less than BATCH_EVERY_S ago.
         """
         cluster = self._cluster
-        waited = cluster.now() - self._batch_at
+        waited = cluster.clock.now() - self._batch_at
         if waited < BATCH_EVERY_S:
             return []
-        self._batch_at = cluster.now()
+        self._batch_at = cluster.clock.now()
         # On a busy host the housekeeping rounds are further apart, which can double the pause.
         size = max(BATCH, math.ceil(len(cluster.attachments) * min(waited, 2 * BATCH_EVERY_S) / PASS_S))
         due = self._due if len(self._due) >= size else [*self._due, *cluster.attachments]

@@ -170,11 +170,11 @@ class Prober:
         cluster = self._cluster
         member = cluster.members.get(peer)
         if member is None or not member.degraded:
-            cluster.send(peer, [ask])
+            cluster.peers.send(peer, [ask])
             return
         query = messages.Query(QUERY.name, msgspec.json.encode((cluster.me, ask)))
         with contextlib.suppress(*FAILURES, msgspec.DecodeError):
-            reply, *_ = await cluster.streams.query(peer, member.address, query)
+            reply, *_ = await cluster.peers.streams.query(peer, member.address, query)
             if (arrived := msgspec.json.decode(reply.body, type=QUERY.answer)) is not None:
                 self.answered(peer, PathAnswer(ask.nonce, arrived))
 
@@ -209,7 +209,7 @@ class Prober:
     async def answer(self, peer: HostId, ask: PathAsk) -> None:
         """Tell a peer whether its probe has arrived. Stay silent if this host was not watching for probes."""
         if (arrived := await self._has_arrived(peer, ask)) is not None:
-            self._cluster.send(peer, [PathAnswer(ask.nonce, arrived)])
+            self._cluster.peers.send(peer, [PathAnswer(ask.nonce, arrived)])
 
     async def answer_query(self, request: tuple[HostId, PathAsk]) -> bool | None:
         """Answer the same question over TCP."""

@@ -8,12 +8,14 @@ from typing import Any
 import msgspec
 import structlog
 
+from meshd.config import Settings
 from meshd.errors import Conflict, MeshdError
 from meshd.model import Item, Network, NetworkId, text_id
 from meshd.networks import networks, update
 from meshd.networks.grant_requests import GrantRequests
 from meshd.plan import recovered
 from meshd.runtime.cluster import Cluster
+from meshd.runtime.tables import Tables
 from meshd.state.addresses.layout import Layout
 from meshd.state.networks import encrypted
 from meshd.state.networks.claims import Claims
@@ -39,11 +41,11 @@ async def adopt_networks(
         for id_, network in mine.items()
         if all(cluster.store.get(kind, id_) is None for kind in networks.KINDS)
     }
-    plain = [id_ for id_, network in new.items() if _may_be_default(cluster, network)]
+    plain = [id_ for id_, network in new.items() if _may_be_default(cluster.settings, network)]
     if len(plain) == 1 and cluster.networks.named(networks.DEFAULT_BRIDGE) is None:
         new[plain[0]] = msgspec.structs.replace(new[plain[0]], name=networks.DEFAULT_BRIDGE)
     for id_, network in new.items():
-        await cluster.commit(networks.first_records(cluster, id_, network))
+        await cluster.writer.commit(networks.first_records(cluster, id_, network))
         log.warning(
             "network adopted from the kernel's state: no record of it was found",
             network=network.name,
@@ -54,12 +56,12 @@ async def adopt_networks(
     return [*new]
 
 
-def _may_be_default(cluster: Cluster, network: Network) -> bool:
+def _may_be_default(settings: Settings, network: Network) -> bool:
     """Return whether a network looks like the default bridge that the daemon creates."""
     if network.driver != "bridge" or network.internal or network.options or len(network.subnets) > 1:
         return False
     prefix = ipaddress.ip_network(network.subnets[0].cidr)
-    return any(prefix.overlaps(ipaddress.ip_network(pool)) for pool in cluster.settings.pools.v4)
+    return any(prefix.overlaps(ipaddress.ip_network(pool)) for pool in settings.pools.v4)
 
 
 async def _widen(cluster: Cluster, grant_requests: GrantRequests, id_: NetworkId, found: Network) -> None:
@@ -92,16 +94,16 @@ async def give_name(cluster: Cluster, request: NetworkRequest) -> Item | None:
     async with cluster.locks.planning:
         if (item := find_nameless(cluster, request)) is None:
             return None
-        await cluster.commit([update.changed(cluster, item, **lost_fields(cluster, item, request))])
+        await cluster.writer.commit([update.changed(cluster, item, **lost_fields(cluster, item, request))])
         return networks.by_id(cluster, item.id)
 
 
-def find_nameless(cluster: Cluster, request: NetworkRequest) -> Item | None:
+def find_nameless(tables: Tables, request: NetworkRequest) -> Item | None:
     """Return the rebuilt network that still lacks its name and has one of the request's subnets."""
-    for id_ in networks.nameless(cluster):
-        cidrs = {subnet.cidr for subnet in cluster.networks[id_].subnets}
+    for id_ in networks.nameless(tables):
+        cidrs = {subnet.cidr for subnet in tables.networks[id_].subnets}
         if not cidrs.isdisjoint(map(str, parse_subnets(request.subnets))):
-            return networks.by_id(cluster, id_)
+            return networks.by_id(tables, id_)
     return None
 
 

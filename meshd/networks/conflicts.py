@@ -4,7 +4,8 @@ from collections.abc import Sequence
 
 from meshd.alarms import AlarmKind
 from meshd.model import Network, NetworkId, text_first
-from meshd.runtime.cluster import Cluster
+from meshd.runtime.alarms import Alarms
+from meshd.runtime.tables import Tables
 from meshd.state.networks.conflicts import NetworkConflict, lan_conflicts, rivals
 
 RIVALS_NAMED_MAX = 4  # conflicting pairs of networks listed in one line of `status`
@@ -15,30 +16,31 @@ LAN_RIVALS = AlarmKind("rival-lan-networks", check="networks", conflict=True)
 class ConflictWatch:
     """Compares the networks with each other whenever one has changed."""
 
-    def __init__(self, cluster: Cluster) -> None:
-        self._cluster = cluster
+    def __init__(self, tables: Tables, alarms: Alarms) -> None:
+        self._tables = tables
+        self._alarms = alarms
         self._compared: dict[NetworkId, Network] = {}
 
     def check(self) -> None:
         """Raise or clear the alarms about networks that share a VNI or addresses. Call periodically."""
-        cluster = self._cluster
-        if self._compared == cluster.networks:
+        tables = self._tables
+        if self._compared == tables.networks:
             return
-        self._compared = dict(cluster.networks)
-        apart = self._named(rivals(cluster.networks))
+        self._compared = dict(tables.networks)
+        apart = self._named(rivals(tables.networks))
         hint = "remove one network of each pair, and recreate it without --subnet and --vni"
         alarm = RIVALS(f"conflicting networks that cannot be used on the same host: {apart}", hint)
-        cluster.alarms.update(RIVALS, alarm if apart else None)
-        twice = self._named(lan_conflicts(cluster.networks))
+        self._alarms.update(RIVALS, alarm if apart else None)
+        twice = self._named(lan_conflicts(tables.networks))
         hint = (
             "two containers on one LAN may get the same address: move the containers of one network to the "
             "other, then remove the empty network"
         )
         alarm = LAN_RIVALS(f"networks that allocate the same addresses: {twice}", hint)
-        cluster.alarms.update(LAN_RIVALS, alarm if twice else None)
+        self._alarms.update(LAN_RIVALS, alarm if twice else None)
 
     def _named(self, found: Sequence[NetworkConflict]) -> str:
-        shown = self._cluster.networks.shown
+        shown = self._tables.networks.shown
         return text_first(
             found, RIVALS_NAMED_MAX, lambda each: f"{shown(each.one)} and {shown(each.other)} ({each.shared})"
         )

@@ -1,13 +1,15 @@
 """Checks that this host supports encrypted networks, and reports problems with them."""
 
 from meshd.alarms import Alarm, AlarmKind
-from meshd.config import PEERS_NAMED_MAX
+from meshd.config import PEERS_NAMED_MAX, Settings
 from meshd.errors import KernelError, Unavailable
 from meshd.kernel.wireguard.tunnel import GET_WIREGUARD
 from meshd.model import Network, text_first
 from meshd.plan import names
 from meshd.plan.changes.ops import SetFirewall
 from meshd.runtime.cluster import Cluster
+from meshd.runtime.reconcile import Reconciler
+from meshd.runtime.tables import Tables
 from meshd.state.networks.encrypted import is_encrypted
 
 
@@ -24,9 +26,9 @@ BARRIER_LOST = AlarmKind("encryption-barrier", check="encryption", fatal=True)
 TUNNEL_DOWN = AlarmKind("tunnel-down")
 
 
-def trouble(cluster: Cluster, network: Network) -> KernelError | None:
+def trouble(reconciler: Reconciler, network: Network) -> KernelError | None:
     """Return the WireGuard error that keeps an encrypted network's packets from leaving this host, if any."""
-    return cluster.reconciler.tunnels.trouble if is_encrypted(network) else None
+    return reconciler.tunnels.trouble if is_encrypted(network) else None
 
 
 def in_use(cluster: Cluster) -> bool:
@@ -59,18 +61,18 @@ def missing_barriers(cluster: Cluster) -> list[Alarm]:
 
 def health(cluster: Cluster) -> list[Alarm]:
     """Return the problems that `status` shows about encrypted networks."""
-    return [*missing_barriers(cluster), *_outages(cluster)]
+    return [*missing_barriers(cluster), *_outages(cluster, cluster.settings, cluster.reconciler)]
 
 
-def _outages(cluster: Cluster) -> list[Alarm]:
+def _outages(tables: Tables, settings: Settings, reconciler: Reconciler) -> list[Alarm]:
     """Return an alarm if encrypted networks reach no other host, or do not reach some hosts."""
-    error = cluster.reconciler.tunnels.trouble
+    error = reconciler.tunnels.trouble
     if error is not None:
         return [TUNNEL_DOWN(f"encrypted networks reach no other host: {error.what}", error.hint)]
-    silent = cluster.reconciler.tunnels.unanswered
-    alive = cluster.alive() if cluster.settings.gossip.advertise else ()
-    hosts = cluster.hosts
-    found = [cluster.host_name(id_) for id_ in alive if id_ in hosts and hosts[id_].tunnel in silent]
+    silent = reconciler.tunnels.unanswered
+    alive = tables.alive() if settings.gossip.advertise else ()
+    hosts = tables.hosts
+    found = [tables.host_name(id_) for id_ in alive if id_ in hosts and hosts[id_].tunnel in silent]
     if not found:
         return []
     what = (
@@ -78,5 +80,5 @@ def _outages(cluster: Cluster) -> list[Alarm]:
         "connect to each other"
     )
     # The router tracks the keepalives that it has refused, and would not apply a new rule to them.
-    hint = f"forward UDP {cluster.settings.wireguard.port} to this host, then flush the router's NAT sessions"
+    hint = f"forward UDP {settings.wireguard.port} to this host, then flush the router's NAT sessions"
     return [TUNNEL_DOWN(what, hint)]

@@ -14,6 +14,7 @@ from meshd.model import Item, Kind, NetworkId
 from meshd.networks import networks
 from meshd.networks.adopted import give_name
 from meshd.networks.removal import remove_network
+from meshd.runtime.clock import Clock
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.clusterlock import ClusterLock
 from meshd.runtime.tables import Tables
@@ -50,7 +51,7 @@ async def ensure_network(
                 if adopted is None:
                     raise
                 return adopted, True
-    if _may_have_duplicates(cluster, there):
+    if _may_have_duplicates(cluster, cluster.clock, there):
         await trio.sleep(TWIN_S)
         first = _named(cluster, request.name)
         if first is not None and first.id != there.id and (not new or await _gave_way(cluster, there, first)):
@@ -69,12 +70,12 @@ async def create_once(
     cluster: Cluster, cluster_lock: ClusterLock, request: NetworkRequest, network_id: NetworkId | None = None
 ) -> Item:
     """Create a network like networks.create_network, after any other host that is creating the same name."""
-    async with creating(cluster, cluster_lock, request, request.name):
+    async with creating(cluster_lock, request, request.name):
         return await networks.create_network(cluster, request, network_id=network_id)
 
 
 def creating(
-    cluster: Cluster, cluster_lock: ClusterLock, request: NetworkRequest, identity: str
+    cluster_lock: ClusterLock, request: NetworkRequest, identity: str
 ) -> AbstractAsyncContextManager[None]:
     """Return the lock for creating the network that ``identity`` stands for. A bridge network needs none."""
     if KIND_OF_DRIVER.get(request.driver) != Kind.NETWORK:
@@ -82,10 +83,10 @@ def creating(
     return cluster_lock.held(f"network {identity}")
 
 
-def _may_have_duplicates(cluster: Cluster, there: Item) -> bool:
+def _may_have_duplicates(tables: Tables, clock: Clock, there: Item) -> bool:
     """Return whether another host may have created a network with the same name at the same time."""
-    young = abs(cluster.wall_ms() - networks.facts(there).created_ms) < YOUNG_MS
-    return young and not networks.is_local(there) and len(cluster.alive()) > 1
+    young = abs(clock.wall_ms() - networks.facts(there).created_ms) < YOUNG_MS
+    return young and not networks.is_local(there) and len(tables.alive()) > 1
 
 
 async def _gave_way(cluster: Cluster, made: Item, first: Item) -> bool:

@@ -102,7 +102,7 @@ class GrantRequests:
                         some = [*items.values()][:HOLD_IDS_MAX]
                         if some:
                             ask = Hold(tuple(item.id for item in some))
-                            self._cluster.send(host, [*map(news, some), ask])
+                            self._cluster.peers.send(host, [*map(news, some), ask])
                     with trio.move_on_after(LEAVE_ASK_S):
                         await self._more_held.wait()
         finally:
@@ -126,7 +126,7 @@ class GrantRequests:
         send, receive = trio.open_memory_channel[BlockAnswer](1)
         self._open[request] = host, send
         try:
-            self._cluster.send(host, [*along, ask(request)])
+            self._cluster.peers.send(host, [*along, ask(request)])
             with trio.fail_after(BLOCK_ASK_TIMEOUT_S):
                 answer = await receive.receive()
         except trio.TooSlowError:
@@ -136,7 +136,7 @@ class GrantRequests:
         if answer.refusal:
             raise refused(answer.refusal)
         grants = [item for item in answer.grants if isinstance(item.body, Grant)]
-        await self._cluster.commit(grants)
+        await self._cluster.writer.commit(grants)
         return grants
 
     # --- incoming messages ----------------------------------------------------------------------------------

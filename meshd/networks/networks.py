@@ -10,6 +10,8 @@ from meshd.networks import encryption, overlaps, vxlans
 from meshd.plan import desired, recovered
 from meshd.plan.host.parents import missing_feature
 from meshd.plan.names import NAME_HEX
+from meshd.runtime.alarms import Alarms
+from meshd.runtime.clock import Entropy
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.tables import Tables
 from meshd.state import lookup
@@ -143,7 +145,7 @@ def mtu(cluster: Cluster, network: Item) -> int:
     return desired.network_mtu(cluster.view(), facts(network))
 
 
-def check_takes_endpoints(cluster: Cluster, facts: Network) -> None:
+def check_takes_endpoints(tables: Tables, alarms: Alarms, facts: Network) -> None:
     """Raise an error if a network cannot take a new endpoint on this host.
 
     Raises Conflict if the network is being removed. Raises Unavailable if this host is draining, or has
@@ -151,15 +153,15 @@ def check_takes_endpoints(cluster: Cluster, facts: Network) -> None:
     """
     if facts.removing:
         raise Conflict(f"network {facts.name} is being removed", "choose another network")
-    check_gives_addresses(cluster)
-    if cluster.draining:
+    check_gives_addresses(alarms)
+    if tables.draining:
         raise Unavailable("this host is draining and takes no new endpoints", "meshctl undrain")
 
 
-def check_gives_addresses(cluster: Cluster, refusal: str = "no address can be allocated") -> None:
+def check_gives_addresses(alarms: Alarms, refusal: str = "no address can be allocated") -> None:
     """Raise Unavailable, beginning with ``refusal``, if this host has stopped allocating addresses."""
-    if cluster.allocation_stopped:
-        raise Unavailable(f"{refusal}: {cluster.allocation_stopped}", "see meshctl status for details")
+    if alarms.allocation_stopped:
+        raise Unavailable(f"{refusal}: {alarms.allocation_stopped}", "see meshctl status for details")
 
 
 def is_local(item: Item) -> bool:
@@ -198,10 +200,10 @@ async def create_network(
     Raises BadRequest, Conflict or Unavailable, with nothing changed.
     """
     async with cluster.locks.planning:
-        network_id = network_id or fresh_id(cluster)
+        network_id = network_id or fresh_id(cluster, cluster.entropy)
         network = await planned(cluster, request, network_id, cluster.claims, builtin=builtin)
         item, *grants = first_records(cluster, network_id, network)
-        await cluster.commit([item, *grants])
+        await cluster.writer.commit([item, *grants])
     if is_local(item) and not builtin:  # built-in networks are created before the reconciler runs
         await cluster.reconciler.settled()
     return item
@@ -217,10 +219,12 @@ async def planned(
     Raises BadRequest, Conflict, Unavailable.
     """
     if not builtin:
-        check_gives_addresses(cluster, "no network can be created")
+        check_gives_addresses(cluster.alarms, "no network can be created")
     vnis: dict[int, str] = {}
     if request.driver == "overlay":
-        vnis = await vxlans.taken(cluster, encrypted=OPTION in request.options)
+        vnis = await vxlans.taken(
+            cluster, cluster.settings, cluster.reconciler, cluster.kernel, encrypted=OPTION in request.options
+        )
     if request.driver in LAN_DRIVERS:
         kernel = cluster.reconciler.in_kernel_thread
         if not await kernel(cluster.kernel.lan.supports, request.driver):
@@ -233,7 +237,7 @@ async def planned(
             )
     hosts = cluster.hosts if builtin else await overlaps.with_live_routes(cluster, request.subnets)
     network = plan_network(
-        request, network_id, creator=cluster.me, created_ms=cluster.wall_ms(), networks=claims,
+        request, network_id, creator=cluster.me, created_ms=cluster.clock.wall_ms(), networks=claims,
         hosts=hosts, pools=cluster.settings.pools, secret=cluster.secret, builtin=builtin,
         vnis=vnis,
     )  # fmt: skip
@@ -241,34 +245,34 @@ async def planned(
     return network
 
 
-def first_records(cluster: Cluster, network_id: NetworkId, network: Network) -> list[Item]:
+def first_records(tables: Tables, network_id: NetworkId, network: Network) -> list[Item]:
     """Return the record of a new network, followed by the initial grants of its address space."""
-    item = Item(KIND_OF_DRIVER[network.driver], network_id, Version(0, 0, cluster.me), network)
+    item = Item(KIND_OF_DRIVER[network.driver], network_id, Version(0, 0, tables.me), network)
     if is_local(item):
         return [item]
-    layout, hosts = Layout.of(item), relied_on(cluster)
-    root = genesis(network_id, layout.end, cluster.me, hosts)
+    layout, hosts = Layout.of(item), relied_on(tables)
+    root = genesis(network_id, layout.end, tables.me, hosts)
     return [item, root, *(grant for space in layout.spaces for grant in deal(root, space, hosts))]
 
 
-def relied_on(cluster: Cluster) -> list[HostId]:
+def relied_on(tables: Tables) -> list[HostId]:
     """Return the live hosts that may be given address blocks, or be named to inherit a forgotten host's.
 
     Suspect hosts are left out because they may just have died, and blocks granted to them would be unusable
     until they return. But if all other hosts are suspect, this host is probably the one that is cut off, so
     they are all included.
     """
-    alive = [host for host in cluster.alive() if host == cluster.me or host not in cluster.forgotten]
-    sure = [host for host in alive if host == cluster.me or cluster.members[host].state != State.SUSPECT]
+    alive = [host for host in tables.alive() if host == tables.me or host not in tables.forgotten]
+    sure = [host for host in alive if host == tables.me or tables.members[host].state != State.SUSPECT]
     return sure if len(sure) > 1 else alive
 
 
-def fresh_id(cluster: Cluster) -> NetworkId:
+def fresh_id(tables: Tables, entropy: Entropy) -> NetworkId:
     """Generate a network id with an unused prefix, since device names are derived from the prefix."""
     while True:
-        network_id = cluster.entropy(ID_BYTES)
+        network_id = entropy(ID_BYTES)
         start = network_id[: NAME_HEX // 2]
-        if not any(item.id.startswith(start) for kind in KINDS for item in cluster.store.all(kind)):
+        if not any(item.id.startswith(start) for kind in KINDS for item in tables.store.all(kind)):
             return network_id
 
 

@@ -12,7 +12,9 @@ import trio
 from meshd import shell
 from meshd.errors import Unavailable
 from meshd.model import text_first
-from meshd.runtime.cluster import Cluster
+from meshd.node import Node
+from meshd.runtime.clock import Clock
+from meshd.runtime.gossip import Gossip
 from meshd.runtime.tables import Tables
 from meshd.swim.members import Member, State
 
@@ -23,49 +25,49 @@ STEP_S = 0.05
 HOSTS_NAMED = 3  # hosts listed in one message
 
 
-async def unheard(cluster: Cluster) -> list[Member]:
+async def unheard(node: Node, gossip: Gossip, clock: Clock) -> list[Member]:
     """Return the members that must still answer before this host may take over a forgotten host's blocks."""
-    return await _wait(cluster, cluster.node.unheard)
+    return await _wait(gossip, clock, node.unheard)
 
 
-async def unchecked(cluster: Cluster) -> list[Member]:
+async def unchecked(node: Node, gossip: Gossip, clock: Clock) -> list[Member]:
     """Return the hosts that must still answer to show that this host's state is not from an old backup."""
-    return await _wait(cluster, cluster.node.freshness.waiting_for)
+    return await _wait(gossip, clock, node.freshness.waiting_for)
 
 
-async def check_fresh(cluster: Cluster) -> None:
+async def check_fresh(tables: Tables, node: Node, gossip: Gossip, clock: Clock) -> None:
     """Raise Unavailable if this host's state may have been restored from an old backup.
 
     Call this before giving addresses to another host, because outdated state could lead to granting them
     twice.
     """
-    if missing := names(cluster, await unchecked(cluster)):
+    if missing := names(tables, await unchecked(node, gossip, clock)):
         # Put the advice in the message: a peer that asked for addresses receives the message but no hint.
         raise Unavailable(
-            f"{cluster.host_name(cluster.me)} has not reached {text_first(missing, 1)} since it rebooted, so "
+            f"{tables.host_name(tables.me)} has not reached {text_first(missing, 1)} since it rebooted, so "
             f"its state may be outdated; start {missing[0]}, or if it is permanently off: "
             + shell.forget(missing[0])
         )
 
 
-async def _wait(cluster: Cluster, missing: Callable[[float], list[Member]]) -> list[Member]:
+async def _wait(gossip: Gossip, clock: Clock, missing: Callable[[float], list[Member]]) -> list[Member]:
     deadline = trio.current_time() + WAIT_S
-    while found := missing(cluster.now()):
-        cluster.gossip.pump()
+    while found := missing(clock.now()):
+        gossip.pump()
         if trio.current_time() >= deadline or all(member.state != State.ALIVE for member in found):
             break
         await trio.sleep(STEP_S)
     return found
 
 
-def absent(cluster: Cluster) -> list[str]:
+def absent(tables: Tables, node: Node) -> list[str]:
     """Return the names of failed members, which prevent taking over any forgotten host's addresses."""
-    return names(cluster, (member for member in cluster.node.others() if member.state == State.FAILED))
+    return names(tables, (member for member in node.others() if member.state == State.FAILED))
 
 
-def not_taken_over(cluster: Cluster, what: str) -> Unavailable:
+def not_taken_over(tables: Tables, node: Node, what: str) -> Unavailable:
     """Return the error for addresses that a forgotten host still owns. ``what`` begins the message."""
-    if hosts := absent(cluster):
+    if hosts := absent(tables, node):
         return Unavailable(
             f"{what}; the takeover of its addresses waits for {text_first(hosts, HOSTS_NAMED)}",
             f"start {hosts[0]}; if it is permanently off: {shell.forget(hosts[0])}",

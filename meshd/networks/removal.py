@@ -22,9 +22,11 @@ from meshd import shell
 from meshd.errors import BadRequest, InUse
 from meshd.model import EndpointId, HostId, Item, Network, NetworkId, Removed, Version
 from meshd.networks import networks
+from meshd.node import Node
 from meshd.plan import names
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.tables import Tables
+from meshd.runtime.writer import RecordWriter
 from meshd.state import edits
 from meshd.state.edits import ROUND
 from meshd.state.networks.kubernetes import is_kubernetes
@@ -62,7 +64,7 @@ async def remove_network(cluster: Cluster, name_or_id: str, *, into: NetworkId =
             body = Removed(name, into=into, seen=getattr(tombstone.body, "seen", ()))
             tombstone = msgspec.structs.replace(tombstone, version=version, body=body)
         with cluster.locks.closing(item.id, name):
-            await cluster.commit([tombstone])
+            await cluster.writer.commit([tombstone])
     return item
 
 
@@ -95,49 +97,49 @@ def _tombstone(item: Item) -> Item:
     return Item(item.kind, item.id, version, Removed(networks.facts(item).name), dead=True)
 
 
-async def keep_if_in_use(cluster: Cluster, before: Item) -> bool:
+async def keep_if_in_use(tables: Tables, writer: RecordWriter, node: Node, before: Item) -> bool:
     """Restore a removed network if this host has an endpoint on it. Return True if it did.
 
     Call when a tombstone has replaced the network's live record ``before``.
     """
-    now = cluster.store.get(before.kind, before.id)
+    now = tables.store.get(before.kind, before.id)
     if now is None or not now.dead or not isinstance(before.body, Network):
         return False
-    if not users_of(cluster, before, cluster.endpoints.at(before.id, cluster.me)):
+    if not users_of(tables, before, tables.endpoints.at(before.id, tables.me)):
         return False
     # Copy the record's update count into the new version, so that if several hosts restore the network, the
     # most recently updated copy wins.
     updates = before.version.counter % ROUND
     version = Version(0, now.version.counter // ROUND * ROUND + ROUND + updates, before.version.writer)
     # Subnets that were added later are stored in grants, so keep them out of the network's record.
-    added = {subnet for grant in cluster.grants.opened(before.id) for subnet in grant.opens}
+    added = {subnet for grant in tables.grants.opened(before.id) for subnet in grant.opens}
     subnets = tuple(subnet for subnet in before.body.subnets if subnet not in added)
     merged = isinstance(now.body, Removed) and bool(now.body.into)
     kept = msgspec.structs.replace(before.body, subnets=subnets, removing=before.body.removing or not merged)
     if not kept.removing:  # differ from the record of an earlier version, which sets the mark regardless
         version = version._replace(counter=version.counter + 1)
-    await _follow_up(cluster, msgspec.structs.replace(before, version=version, body=kept))
+    await _follow_up(writer, node, msgspec.structs.replace(before, version=version, body=kept))
     return True
 
 
-async def on_endpoint_gone(cluster: Cluster, network: NetworkId) -> None:
+async def on_endpoint_gone(tables: Tables, writer: RecordWriter, node: Node, network: NetworkId) -> None:
     """Finish a network's pending removal if no endpoints are left. Call when an endpoint is deleted."""
-    for item in (cluster.store.get(kind, network) for kind in networks.KINDS):
+    for item in (tables.store.get(kind, network) for kind in networks.KINDS):
         removing = item is not None and isinstance(item.body, Network) and item.body.removing
-        if item is not None and removing and not cluster.endpoints.users(network):
-            await _follow_up(cluster, _tombstone(item))
+        if item is not None and removing and not tables.endpoints.users(network):
+            await _follow_up(writer, node, _tombstone(item))
 
 
-async def _follow_up(cluster: Cluster, item: Item) -> None:
+async def _follow_up(writer: RecordWriter, node: Node, item: Item) -> None:
     """Commit a record that continues another host's removal of a network: a restored network or a tombstone.
 
     It is signed on behalf of the removing host, so that it is withdrawn together with the removal if that
     host turns out to have been expelled.
     """
-    await cluster.commit([cluster.node.authority.vouch(item)])
+    await writer.commit([node.authority.vouch(item)])
 
 
-async def finish_removals(cluster: Cluster) -> None:
+async def finish_removals(tables: Tables, writer: RecordWriter, node: Node) -> None:
     """Finish the pending removal of every network that has no endpoints left. Call periodically."""
-    for id_ in [id_ for id_, network in cluster.networks.items() if network.removing]:
-        await on_endpoint_gone(cluster, id_)
+    for id_ in [id_ for id_, network in tables.networks.items() if network.removing]:
+        await on_endpoint_gone(tables, writer, node, id_)

@@ -62,7 +62,7 @@ async def update_network(
     if labels != network.labels or (cluster.may_miss_edits and (wanted.labels or wanted.remove_labels)):
         async with cluster.locks.planning:
             labels = _labels(networks.facts(_stored(cluster, item)), wanted)
-            await cluster.commit([changed(cluster, item, labels=labels)])
+            await cluster.writer.commit([changed(cluster, item, labels=labels)])
     if adds_subnets and networks.is_local(item):
         await cluster.reconciler.settled()
     return networks.by_id(cluster, item.id)
@@ -97,7 +97,7 @@ def _labels(network: Network, wanted: NetworkUpdate) -> dict[str, str]:
 def changed(cluster: Cluster, item: Item, **fields: object) -> Item:
     """Build the network's next record, with ``fields`` replaced."""
     now = _stored(cluster, item)
-    version = edits.update(now, cluster.me, cluster.wall_ms())
+    version = edits.update(now, cluster.me, cluster.clock.wall_ms())
     body = msgspec.structs.replace(networks.facts(now), **fields)
     return edits.building_on(now, Item(now.kind, now.id, version, body))
 
@@ -130,7 +130,7 @@ async def add(
             body = networks.facts(now)
             version = now.version._replace(counter=now.version.counter + 1)
             wider = msgspec.structs.replace(body, subnets=body.subnets + opens)
-            await cluster.commit([Item(now.kind, now.id, version, wider)])
+            await cluster.writer.commit([Item(now.kind, now.id, version, wider)])
         return
     _planned(cluster, item, prefixes, gateways)
     opener = reachable_opener(cluster, item)
@@ -140,23 +140,23 @@ async def add(
         await grant_requests.subnet(opener, item.id, [*map(str, prefixes)], gateways)
 
 
-def reachable_opener(cluster: Cluster, item: Item) -> HostId:
+def reachable_opener(tables: Tables, item: Item) -> HostId:
     """Return the one host that may add subnets to a cluster-wide network.
 
     Raises Unavailable if that host is not known yet or not alive, and Conflict if no such host is left.
     """
-    last, network = cluster.grants.last_root(item.id), networks.facts(item).name
+    last, network = tables.grants.last_root(item.id), networks.facts(item).name
     if last is None:
         what = f"this host does not know yet which host created network {network}"
         raise Unavailable(what, "retry once this host has synced with the other hosts")
-    opener = _opener(cluster, last)
+    opener = _opener(tables, last)
     if opener is None:
-        name = cluster.host_name(last[1].owner)
+        name = tables.host_name(last[1].owner)
         what = f"host {name}, which created network {network}, was forgotten, and so were its successors"
         hint = "create another network; a container can be attached to both"
         raise Conflict(f"{what}: subnets can no longer be added to the network", hint)
-    if opener not in cluster.alive():
-        name = cluster.host_name(opener)
+    if opener not in tables.alive():
+        name = tables.host_name(opener)
         raise Unavailable(
             f"host {name}, which adds subnets to network {network}, is not alive; nothing was changed",
             f"bring {name} back: only that host can add subnets, so that no address is ever allocated "
@@ -198,12 +198,16 @@ async def _open(
     """
     async with cluster.locks.planning:
         last = cluster.grants.last_root(item.id)
-        if last is not None and last[1].owner in cluster.forgotten and await peer_waits.unheard(cluster):
+        if (
+            last is not None
+            and last[1].owner in cluster.forgotten
+            and await peer_waits.unheard(cluster.node, cluster.gossip, cluster.clock)
+        ):
             what = f"{cluster.host_name(last[1].owner)} created the network and was forgotten"
-            raise peer_waits.not_taken_over(cluster, f"no subnet can be added: {what}")
+            raise peer_waits.not_taken_over(cluster, cluster.node, f"no subnet can be added: {what}")
         if not alone:
-            await peer_waits.check_fresh(cluster)
-            networks.check_gives_addresses(cluster, "no subnet can be added")
+            await peer_waits.check_fresh(cluster, cluster.node, cluster.gossip, cluster.clock)
+            networks.check_gives_addresses(cluster.alarms, "no subnet can be added")
         item = networks.known(cluster, _stored(cluster, item))
         opens = _planned(cluster, item, prefixes, gateways)
         last = cluster.grants.last_root(item.id)
@@ -219,7 +223,9 @@ async def _open(
         made = grant_item(root)
         taken_over = [grant_item(Grant(item.id, start, size, me, creator, made.id))] if creator != me else []
         shares = deal([made, *taken_over][-1], space, networks.relied_on(cluster))
-        await cluster.commit([cluster.node.authority.vouch(made) if asked else made, *taken_over, *shares])
+        await cluster.writer.commit(
+            [cluster.node.authority.vouch(made) if asked else made, *taken_over, *shares]
+        )
     return made
 
 

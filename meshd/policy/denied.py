@@ -17,8 +17,10 @@ from meshd.policy.recorder import AT_ONCE, Recorder
 from meshd.policy.records import Policies
 from meshd.policy.selectors import OUTSIDE, Ports
 from meshd.policy.suggest import Suggester
+from meshd.runtime.clock import Clock
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.query import Query
+from meshd.runtime.tables import Tables
 from meshd.state.labels import Labels
 
 # If more outside addresses than this are denied on one port, meshd also offers one rule for `outside`.
@@ -96,7 +98,8 @@ def _rank(flow: DeniedFlow) -> tuple[object, ...]:
 
 
 async def answer(
-    cluster: Cluster,
+    tables: Tables,
+    clock: Clock,
     policies: Policies,
     recorder: Recorder,
     wanted: NetworkId | None,
@@ -112,17 +115,19 @@ async def answer(
     # The IPv4 and IPv6 flows between the same two names compare equal, so their counts are added.
     shown: dict[DeniedFlow, Seen] = {}
     for network, flows in by_network.items():
-        for number, (each, seen) in enumerate(_still_denied(cluster, policies, recorder, network, flows), 1):
+        for number, (each, seen) in enumerate(
+            _still_denied(tables, clock, policies, recorder, network, flows), 1
+        ):
             if each is not None:
                 shown[each] = seen.plus(shown.get(each))
             if not number % AT_ONCE:
                 await trio.lowlevel.checkpoint()
-    host = cluster.host_name(cluster.me)
+    host = tables.host_name(tables.me)
     warnings = [
-        f"{host} had no room for some denied flows of {cluster.networks.shown(id_)}, "
+        f"{host} had no room for some denied flows of {tables.networks.shown(id_)}, "
         f"last on {time.strftime('%Y-%m-%d at %H:%M UTC', time.gmtime(at))}, so the list may be incomplete"
         for id_, at in gaps.items()
-        if wanted in (None, id_) and id_ in cluster.networks
+        if wanted in (None, id_) and id_ in tables.networks
     ]
     counted = (
         msgspec.structs.replace(
@@ -134,14 +139,15 @@ async def answer(
 
 
 def _still_denied(
-    cluster: Cluster,
+    tables: Tables,
+    clock: Clock,
     policies: Policies,
     recorder: Recorder,
     network: NetworkId,
     flows: Sequence[tuple[Flow, Seen]],
 ) -> Iterator[tuple[DeniedFlow | None, Seen]]:
     """Describe each of a network's flows, or yield None for it if the policy no longer denies it."""
-    running = (endpoint_peer(cluster.endpoints[id_]) for id_ in cluster.endpoints.on(network))
+    running = (endpoint_peer(tables.endpoints[id_]) for id_ in tables.endpoints.on(network))
     ended = [end.peer() for on, end, _ in recorder.history.ended.values() if on == network]
     ended += map(End.peer, {end for flow, _ in flows for end in (flow.source, flow.destination)})
     suggester, ends = (Suggester(policies.of(network), [*running, *ended]), recorder.ends())
@@ -152,9 +158,9 @@ def _still_denied(
         for end in (flow.source, flow.destination):
             if end.role is Role.OUTSIDE:
                 outsiders.setdefault(_own_port(flow), set()).add(end.ip)
-    shown, host = cluster.networks.shown(network) or "", cluster.host_name(cluster.me)
+    shown, host = tables.networks.shown(network) or "", tables.host_name(tables.me)
     for flow, seen in flows:
-        if not ends.is_denied(flow, cluster.wall_ms() / 1000 - seen.last):
+        if not ends.is_denied(flow, clock.wall_ms() / 1000 - seen.last):
             yield None, seen
             continue
         source, destination = flow.source, flow.destination

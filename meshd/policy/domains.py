@@ -85,7 +85,7 @@ class DomainRules:
     def expire(self) -> None:
         """Stop allowing new connections to the addresses whose time is up, and save what has changed."""
         for id_, lookups in self.lookups.items():
-            self._changed(id_, lookups.expire(self._cluster.now()))
+            self._changed(id_, lookups.expire(self._cluster.clock.now()))
         self._save()
 
     async def prune(self) -> None:
@@ -116,7 +116,9 @@ class DomainRules:
         static, parts = self._static_names, asked.split(".")
         starts = (".".join(parts[:end]) for end in range(1, len(parts)))
         found: dict[str, Set[bytes] | None] = {name: set(static[name]) for name in starts if name in static}
-        aliases = self.lookups[id_].leading_to(asked, self._cluster.now()) if id_ in self.lookups else []
+        aliases = (
+            self.lookups[id_].leading_to(asked, self._cluster.clock.now()) if id_ in self.lookups else []
+        )
         found |= dict.fromkeys((asked, *aliases))
         ruled = self._policies.of(endpoint.network).selectors.domains
         return {
@@ -141,7 +143,7 @@ class DomainRules:
     def _record(
         self, id_: EndpointId, names: dict[str, Set[bytes] | None], found: answers.Resolution
     ) -> bool:
-        endpoint, now = self._cluster.endpoints.get(id_), self._cluster.now()
+        endpoint, now = self._cluster.endpoints.get(id_), self._cluster.clock.now()
         network = None if endpoint is None else self._cluster.networks.get(endpoint.network)
         if network is None:
             return False
@@ -165,7 +167,7 @@ class DomainRules:
         """Find the addresses to which the endpoints have connections, unless that was done just now."""
         cluster = self._cluster
         async with self._reading:
-            if cluster.now() - self._read_at < fresh_s:
+            if cluster.clock.now() - self._read_at < fresh_s:
                 return
             ips = {id_: cluster.endpoints[id_].ips for id_ in self.lookups if id_ in cluster.endpoints}
             sources = {ip for own in ips.values() for ip in own}
@@ -173,7 +175,7 @@ class DomainRules:
             for id_ in ips.keys() & self.lookups.keys():
                 lookups = self.lookups[id_]
                 lookups.in_use = {ip for ip in lookups if any((own, ip) in called for own in ips[id_])}
-            self._read_at = cluster.now()
+            self._read_at = cluster.clock.now()
 
     def _save(self) -> None:
         unsaved, self._unsaved = self._unsaved, set()
@@ -217,7 +219,7 @@ class DomainRules:
         return Path(self._cluster.settings.host.run_dir) / lookupfiles.FOLDER
 
     def _clocks(self) -> tuple[float, float]:
-        return self._cluster.now(), self._cluster.wall_ms() / 1000
+        return self._cluster.clock.now(), self._cluster.clock.wall_ms() / 1000
 
 
 class _Watch:

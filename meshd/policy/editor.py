@@ -75,7 +75,7 @@ class Editor:
             rule = spelling.existing(asked, policy.rules, policy.services)
             if records.id_of(rule) in policy.rules:
                 if self._cluster.may_miss_edits:
-                    await self._cluster.commit(
+                    await self._cluster.writer.commit(
                         self.records_of(Step(add=(rule,)), local=networks.is_local(item))
                     )
                 return Edited([rule], False, spelling.kept_meaning(asked, rule))
@@ -114,7 +114,7 @@ class Editor:
         Pass the same ``now_ms`` for all steps of a command. Otherwise, if two hosts replace an isolation in
         opposite directions, both removals could win and leave the endpoints open.
         """
-        me, now_ms = self._cluster.me, now_ms or self._cluster.wall_ms()
+        me, now_ms = self._cluster.me, now_ms or self._cluster.clock.wall_ms()
         items = [
             records.written(each, self._stored(each, local=local), me, local=local, now_ms=now_ms)
             for each in step.add
@@ -130,7 +130,7 @@ class Editor:
         return [record for item in items for record in rulehistory.split(item)]
 
     async def _take(self, network: Item, *steps: Step) -> list[str]:
-        rollout, now_ms = Rollout(self._cluster), self._cluster.wall_ms()
+        rollout, now_ms = Rollout(self._cluster), self._cluster.clock.wall_ms()
         for step in steps:
             await rollout.commit(self.records_of(step, local=networks.is_local(network), now_ms=now_ms))
         return rollout.warnings()

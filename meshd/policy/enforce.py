@@ -73,7 +73,7 @@ class Enforcer:
             added = packets - before if packets >= before else packets
             self._totals[number] += added
             if added and number == OVERFLOW:
-                self._full_at = cluster.now()
+                self._full_at = cluster.clock.now()
         self._last_read = counters
 
     def _update_alarms(self) -> None:
@@ -93,7 +93,7 @@ class Enforcer:
                 "meshctl policy allow and isolate; then restart the containers whose names were lost, "
                 "because no rule for a name or label matches them",
             )
-        if cluster.now() - self._full_at < FULL_SHOWN_S:
+        if cluster.clock.now() - self._full_at < FULL_SHOWN_S:
             table = f"{names.table(cluster.settings.vxlan.port)}_{self.tables.name}"
             full = FULL(
                 "isolated endpoints have more flows than this host can remember, so some are forgotten early "

@@ -9,6 +9,7 @@ from meshd.policy import requests
 from meshd.policy.propagation import CAPABILITY
 from meshd.policy.records import Policies
 from meshd.policy.requests import POSES
+from meshd.runtime.alarms import Alarms
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.query import Query
 from meshd.runtime.tables import Tables
@@ -50,23 +51,23 @@ def _forwarders(tables: Tables, network: NetworkId) -> list[EndpointId]:
     return sorted(id_ for id_ in here if FORWARDING in tables.attachments[id_].allow)
 
 
-def update_alarms(cluster: Cluster, policies: Policies) -> None:
+def update_alarms(tables: Tables, alarms: Alarms, policies: Policies) -> None:
     """Raise alarms if a host's old meshd, or a local endpoint that forwards packets, undermines isolation."""
     isolated = [
-        id_ for id_, policy in policies.networks.items() if policy.isolations and id_ in cluster.networks
+        id_ for id_, policy in policies.networks.items() if policy.isolations and id_ in tables.networks
     ]
-    shared = sorted(cluster.networks[id_].name for id_ in isolated if cluster.store.get(Kind.NETWORK, id_))
-    old = capabilities.lacking(CAPABILITY, cluster.members.values(), cluster.gone()) if shared else []
+    shared = sorted(tables.networks[id_].name for id_ in isolated if tables.store.get(Kind.NETWORK, id_))
+    old = capabilities.lacking(CAPABILITY, tables.members.values(), tables.gone()) if shared else []
     alarm = OLD_MEMBER(
         f"the policy of {text_first(shared, NAMED_MAX)} is not enforced on "
-        f"{cluster.host_names(member.id for member in old)}, whose version of meshd has no policy",
+        f"{tables.host_names(member.id for member in old)}, whose version of meshd has no policy",
         "upgrade meshd there",
     )
-    cluster.alarms.update(OLD_MEMBER, alarm if old else None)
-    found = {id_: cluster.endpoints[id_] for network in isolated for id_ in _forwarders(cluster, network)}
+    alarms.update(OLD_MEMBER, alarm if old else None)
+    found = {id_: tables.endpoints[id_] for network in isolated for id_ in _forwarders(tables, network)}
     names = text_first(sorted(each.name for each in found.values()), NAMED_MAX)
     detach = [
-        shell.meshctl("detach", cluster.networks.shown(each.network), "--endpoint", text_id(id_))
+        shell.meshctl("detach", tables.networks.shown(each.network), "--endpoint", text_id(id_))
         for id_, each in found.items()
     ]
     alarm = FORWARDER(
@@ -74,4 +75,4 @@ def update_alarms(cluster: Cluster, policies: Policies) -> None:
         "move routers and VPN gateways to a network without a policy; to detach them",
         remedy="; ".join(detach[:NAMED_MAX]),
     )
-    cluster.alarms.update(FORWARDER, alarm if found else None)
+    alarms.update(FORWARDER, alarm if found else None)

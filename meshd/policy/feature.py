@@ -32,6 +32,7 @@ from meshd.policy.tracker import Tracker
 from meshd.policy.twins import Merger
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.clusterlock import ClusterLock
+from meshd.runtime.events import EventBus
 from meshd.runtime.hooks import Hooks, Job
 from meshd.runtime.tables import Tables
 from meshd.services.context import ServiceContext
@@ -60,6 +61,7 @@ class PolicyFeature(Feature):
     ) -> None:
         self.other = other
         self.cluster = cluster
+        self.tables: Tables = cluster
         self.adoption = adoption
         self.data_plane = service_ctx.data_plane
         self.policies = policies = Policies()
@@ -128,7 +130,7 @@ class PolicyFeature(Feature):
         cluster, policies, recorder, merger = self.cluster, self.policies, self.recorder, self.merger
 
         def entry_changed(change: Change) -> None:
-            _publish(cluster, change)
+            _publish(cluster, cluster.events, change)
             merger.record_changed(change)
 
         def index_service(change: Change) -> None:
@@ -157,17 +159,18 @@ class PolicyFeature(Feature):
                 **dict.fromkeys((Kind.NETWORK, Kind.LOCAL_NETWORK, Kind.SERVICE), merger.record_changed),
                 **dict.fromkeys((Kind.ENDPOINT, Kind.LOCAL_ENDPOINT), recorder.endpoint_changed),
             },
-            parts=[policies, self.policy_ctx],
             tasks=[recorder.run, merger.run],
             jobs=[
-                Job(partial(enforceable.update_alarms, cluster, policies)),
-                Job(partial(barrier.update_alarm, cluster)),
+                Job(partial(enforceable.update_alarms, cluster, cluster.alarms, policies)),
+                Job(partial(barrier.update_alarm, cluster.reconciler, cluster.alarms)),
                 Job(recorder.read),
             ],
             queries=[
                 propagation.QUERY.answered_by(partial(propagation.answer, cluster, programmed)),
                 enforceable.QUERY.answered_by(partial(enforceable.answer, cluster)),
-                denied.QUERY.answered_by(partial(denied.answer, cluster, self.policies, self.recorder)),
+                denied.QUERY.answered_by(
+                    partial(denied.answer, cluster, cluster.clock, self.policies, self.recorder)
+                ),
             ],
         )
 
@@ -240,24 +243,24 @@ class PolicyFeature(Feature):
             jobs=[
                 Job(rules.expire),
                 Job(rules.prune, needs_sync=True, every_s=domains.PRUNE_S),
-                Job(lambda: newrules.update_alarm(cluster, self.policies)),
+                Job(lambda: newrules.update_alarm(cluster, cluster.alarms, self.policies)),
             ],
             queries=[domains.QUERY.answered_by(rules.answer)],
         )
 
 
-def _publish(cluster: Cluster, change: Change) -> None:
+def _publish(tables: Tables, events: EventBus, change: Change) -> None:
     """Publish the event for a rule or an isolation that was added or removed."""
     entry = change.body or change.former
     if not isinstance(entry, (Rule, Isolation)) or (change.body and change.former):
         return
     id_, text = text_id(change.key.id), requests.described(entry)
-    network = cluster.networks.shown(entry.network) or text_id(entry.network)
+    network = tables.networks.shown(entry.network) or text_id(entry.network)
     what = "rule" if isinstance(entry, Rule) else "isolation"
     if change.body:
-        cluster.events.publish("policy-added", network=network, id=id_, entry=what, text=text)
+        events.publish("policy-added", network=network, id=id_, entry=what, text=text)
     else:
-        cluster.events.publish("policy-removed", network=network, id=id_, entry=what, text=text)
+        events.publish("policy-removed", network=network, id=id_, entry=what, text=text)
 
 
 def _denied_packets(enforcer: Enforcer) -> dict[tuple[str, str], int]:

@@ -16,7 +16,7 @@ from meshd.policy.history import End, Flow
 from meshd.policy.others import OtherPolicy
 from meshd.policy.peers import Peer, Role, address_peer, endpoint_peer
 from meshd.policy.records import Policies
-from meshd.runtime.cluster import Cluster
+from meshd.runtime.tables import Tables
 from meshd.state.internet import host_addresses, is_public
 
 ENDED_S = 3600  # how long a flow counts as denied if another policy cannot judge it again
@@ -38,13 +38,14 @@ class FlowEnds:
 
     def __init__(
         self,
-        cluster: Cluster,
+        tables: Tables,
         policies: Policies,
         domain_rules: DomainRules,
         other: OtherPolicy,
         former: Iterable[Holder] = (),
     ) -> None:
-        self._cluster, self._former = cluster, [*former]
+        self._tables = tables
+        self._former = [*former]
         self._policies, self._domains, self._other = policies, domain_rules, other
         self._networks: dict[NetworkId, _Holders] = {}
 
@@ -54,7 +55,7 @@ class FlowEnds:
         Return None if its network is gone, or if another policy has denied it and now allows it.
         """
         own = _holder(self._devices, denied.device, at)
-        if own is None or (network := own.endpoint.network) not in self._cluster.networks:
+        if own is None or (network := own.endpoint.network) not in self._tables.networks:
             return None
         egress, size, group = denied.direction == EGRESS, len(denied.ip), None
         near = _endpoint_end(own.endpoint, size)
@@ -62,7 +63,7 @@ class FlowEnds:
             far = self._sender(network, denied.sender, size, at)
         else:
             far = self._at(network, denied.ip, at)
-        if (egress or denied.sender) and groups.is_group(self._cluster.networks[network], denied.ip):
+        if (egress or denied.sender) and groups.is_group(self._tables.networks[network], denied.ip):
             group = denied.ip
         if egress and far.role is Role.OUTSIDE:
             far = End.of(far.name, far.peer()._replace(domains=self._domains.names(own.id, denied.ip)))
@@ -82,7 +83,7 @@ class FlowEnds:
 
     def is_denied(self, flow: Flow, idle_s: float) -> bool:
         """Return whether today's policy would still drop or audit a flow, last seen ``idle_s`` ago."""
-        if flow.network not in self._cluster.networks:
+        if flow.network not in self._tables.networks:
             return False
         if flow.network_policies is not None:
             return idle_s < ENDED_S if self._other.has_ended(flow) else self._other.denying(flow) is not None
@@ -111,7 +112,7 @@ class FlowEnds:
                 return End.of(name, service.peer(ip))
         if holder := _holder(self._on(network), ip, at):
             return End.of(holder.endpoint.name, endpoint_peer(holder.endpoint, ip))
-        peer = address_peer(self._cluster.networks[network], ip)
+        peer = address_peer(self._tables.networks[network], ip)
         if not any(ip):  # a NodePort's client (kubeproxy.py)
             return End.of(peer.role.value, peer)
         return End.of(peer.role.value if peer.role is Role.HOST else text_ip(ip), peer)
@@ -125,12 +126,12 @@ class FlowEnds:
 
     @cached_property
     def _hosts(self) -> frozenset[bytes]:
-        return frozenset(host_addresses(self._cluster.hosts.values()))
+        return frozenset(host_addresses(self._tables.hosts.values()))
 
     @cached_property
     def _devices(self) -> _Holders:
         found: _Holders = {}
-        for each in (*self._former, *self._running(self._cluster.endpoints.of(self._cluster.me))):
+        for each in (*self._former, *self._running(self._tables.endpoints.of(self._tables.me))):
             found.setdefault(names.veth(each.id), []).append(each)
         return found
 
@@ -139,13 +140,13 @@ class FlowEnds:
         if network not in self._networks:
             found = self._networks[network] = {}
             former = (each for each in self._former if each.endpoint.network == network)
-            for each in (*former, *self._running(self._cluster.endpoints.on(network))):
+            for each in (*former, *self._running(self._tables.endpoints.on(network))):
                 for key in (*each.endpoint.ips, each.endpoint.mac):
                     found.setdefault(key, []).append(each)
         return self._networks[network]
 
     def _running(self, ids: Iterable[EndpointId]) -> Iterable[Holder]:
-        return (Holder(id_, self._cluster.endpoints[id_]) for id_ in ids)
+        return (Holder(id_, self._tables.endpoints[id_]) for id_ in ids)
 
 
 def _holder(holders: _Holders, key: bytes | str, at: float) -> Holder | None:

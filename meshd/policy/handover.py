@@ -18,7 +18,7 @@ from meshd.plan.rulesets import Ruleset
 from meshd.policy.enforce import Enforcer
 from meshd.policy.kubeproxy import DEFERRED
 from meshd.policy.ledger import Ledger
-from meshd.runtime.cluster import Cluster
+from meshd.runtime.reconcile import Reconciler
 
 _UNJUDGED = "0:39"  # the priority with which a packet enters the policy's rules
 _ENTERED = 0x40000000  # this bit of the mark shows that the table already existed when the packet entered
@@ -93,10 +93,10 @@ def _is_rolled_back() -> bool:
     return Path(names.__file__).exists() and not Path(barrier.__file__).exists()
 
 
-async def at_stop(cluster: Cluster, enforcer: Enforcer, ledger: Ledger, handover: Handover) -> None:
+async def at_stop(reconciler: Reconciler, enforcer: Enforcer, ledger: Ledger, handover: Handover) -> None:
     """Remove the barrier after a rollback. Otherwise write the table, if any endpoint needs it."""
     if _is_rolled_back():
-        await cluster.reconciler.remove_barrier(ledger)
+        await reconciler.remove_barrier(ledger)
         return
     wanted = enforcer.tables.wanted()
     ports = [
@@ -106,4 +106,4 @@ async def at_stop(cluster: Cluster, enforcer: Enforcer, ledger: Ledger, handover
         handover.put(
             "all", dict.fromkeys([*ports, *(each for each in wanted if each.set in _RESOLVERS)], b"")
         )
-        await cluster.reconciler.settled()
+        await reconciler.settled()

@@ -107,4 +107,4 @@ async def at_start(cluster: Cluster, enforcer: Enforcer, ledger: Ledger) -> None
             rule = requests.described(item.body)
             log.warning("the stored state has a rule that was removed", id=text_id(item.id), rule=rule)
     if revived:
-        await cluster.commit([records.ended(item, cluster.me) for item in revived])
+        await cluster.writer.commit([records.ended(item, cluster.me) for item in revived])

@@ -7,7 +7,7 @@ from meshd.model import Kind, Network, Rule, text_first
 from meshd.policy.records import Policies
 from meshd.policy.rules import Permit, expand
 from meshd.policy.selectors import ICMP, TCP, UDP, Form
-from meshd.runtime.cluster import Cluster
+from meshd.runtime.alarms import Alarms
 from meshd.runtime.tables import Tables
 from meshd.state import capabilities
 
@@ -27,21 +27,21 @@ def check(tables: Tables, network: Network, rules: Iterable[Rule]) -> None:
         capabilities.require(CAPABILITY, members, gone, action)
 
 
-def update_alarm(cluster: Cluster, policies: Policies) -> None:
+def update_alarm(tables: Tables, alarms: Alarms, policies: Policies) -> None:
     """Raise an alarm while a member ignores some rules, as it does after a rollback."""
-    old = capabilities.lacking(CAPABILITY, cluster.members.values(), cluster.gone())
+    old = capabilities.lacking(CAPABILITY, tables.members.values(), tables.gone())
     affected = sorted(
-        cluster.networks[id_].name
+        tables.networks[id_].name
         for id_, policy in policies.networks.items()
-        if old and id_ in cluster.networks and cluster.store.get(Kind.NETWORK, id_)
+        if old and id_ in tables.networks and tables.store.get(Kind.NETWORK, id_)
         if any(map(_is_new, policy.permits))
     )
     alarm = OLD_MEMBER(
         f"the rules of {text_first(affected, NAMED_MAX)} for domains, the internet or SCTP allow nothing on "
-        f"{cluster.host_names(member.id for member in old)}, whose meshd is too old for them",
+        f"{tables.host_names(member.id for member in old)}, whose meshd is too old for them",
         "upgrade meshd there",
     )
-    cluster.alarms.update(OLD_MEMBER, alarm if affected else None)
+    alarms.update(OLD_MEMBER, alarm if affected else None)
 
 
 def _is_new(permit: Permit) -> bool:

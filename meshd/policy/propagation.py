@@ -45,7 +45,7 @@ class Rollout:
     async def commit(self, items: Sequence[Item]) -> None:
         """Write records, and wait until all hosts enforce them. Raises Unavailable on a disk error."""
         for start in range(0, len(items), RECORDS_AT_ONCE):
-            await self._cluster.commit(items[start : start + RECORDS_AT_ONCE])
+            await self._cluster.writer.commit(items[start : start + RECORDS_AT_ONCE])
             await self.confirm(items[start : start + RECORDS_AT_ONCE])
 
     async def confirm(self, items: Sequence[Item]) -> None:

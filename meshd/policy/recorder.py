@@ -176,7 +176,7 @@ class Recorder:
             log.warning("cannot save the denied flows", error=why, seldom=True)
 
     def _now(self) -> float:
-        return self._cluster.wall_ms() / 1000
+        return self._cluster.clock.wall_ms() / 1000
 
 
 def _is_incomplete(flow: Flow) -> bool:

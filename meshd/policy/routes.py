@@ -14,6 +14,7 @@ from meshd.policy.editor import Edited, Editor
 from meshd.policy.others import OtherPolicy
 from meshd.policy.records import Entry, Policies
 from meshd.runtime.cluster import Cluster
+from meshd.runtime.tables import Tables
 
 Text = Annotated[str, msgspec.Meta(min_length=1, max_length=255)]
 FROM_TO = {"source": "from", "destination": "to", "exceptions": "except"}
@@ -86,8 +87,8 @@ class PolicyRemoval(msgspec.Struct, frozen=True):
     warnings: list[str]
 
 
-def _show(cluster: Cluster, policies: Policies, entry: Entry) -> PolicyEntry:
-    id_, network = records.id_of(entry).hex(), cluster.networks.shown(entry.network) or entry.network.hex()
+def _show(tables: Tables, policies: Policies, entry: Entry) -> PolicyEntry:
+    id_, network = records.id_of(entry).hex(), tables.networks.shown(entry.network) or entry.network.hex()
     if isinstance(entry, Rule):
         source, to, exceptions = spelling.of_rule(entry, policies.of(entry.network).services)
         return PolicyEntry(
@@ -110,20 +111,20 @@ def _show(cluster: Cluster, policies: Policies, entry: Entry) -> PolicyEntry:
     )
 
 
-def _made(cluster: Cluster, policies: Policies, edited: Edited) -> Made[PolicyChange]:
-    notes = scenes.notes_on(cluster, policies, edited.entries)
-    shown = [_show(cluster, policies, each) for each in edited.entries]
+def _made(tables: Tables, policies: Policies, edited: Edited) -> Made[PolicyChange]:
+    notes = scenes.notes_on(tables, policies, edited.entries)
+    shown = [_show(tables, policies, each) for each in edited.entries]
     return Made(PolicyChange(shown, edited.warnings, notes), edited.changed)
 
 
-def _network(cluster: Cluster, call: Call) -> bytes | None:
+def _network(tables: Tables, call: Call) -> bytes | None:
     name = call.request.query.get("network")
-    return None if name is None else networks.resolve(cluster, name).id
+    return None if name is None else networks.resolve(tables, name).id
 
 
-async def _list_policy(cluster: Cluster, policies: Policies, editor: Editor, call: Call) -> list[PolicyEntry]:
+async def _list_policy(tables: Tables, policies: Policies, editor: Editor, call: Call) -> list[PolicyEntry]:
     """List the isolations and rules."""
-    found = [_show(cluster, policies, entry) for _, entry in editor.entries(_network(cluster, call))]
+    found = [_show(tables, policies, entry) for _, entry in editor.entries(_network(tables, call))]
     return sorted(
         found,
         key=lambda each: (
@@ -134,7 +135,7 @@ async def _list_policy(cluster: Cluster, policies: Policies, editor: Editor, cal
 
 
 async def _isolate_endpoints(
-    cluster: Cluster, policies: Policies, editor: Editor, call: Call, body: IsolateRequest
+    tables: Tables, policies: Policies, editor: Editor, call: Call, body: IsolateRequest
 ) -> Made[PolicyChange]:
     """Isolate endpoints, so that only rules let their traffic pass."""
     edited = await editor.isolate(
@@ -145,18 +146,18 @@ async def _isolate_endpoints(
         audit=body.audit,
         reject=body.reject,
     )
-    return _made(cluster, policies, edited)
+    return _made(tables, policies, edited)
 
 
 async def _add_rule(
-    cluster: Cluster, policies: Policies, editor: Editor, call: Call, body: AllowRequest
+    tables: Tables, policies: Policies, editor: Editor, call: Call, body: AllowRequest
 ) -> Made[PolicyChange]:
     """Allow connections from one selector to another."""
     edited = await editor.allow(body.network, body.source, body.destination, body.ports, body.exceptions)
-    return _made(cluster, policies, edited)
+    return _made(tables, policies, edited)
 
 
-async def _remove_policy_entry(cluster: Cluster, editor: Editor, call: Call) -> PolicyRemoval:
+async def _remove_policy_entry(editor: Editor, call: Call) -> PolicyRemoval:
     """Remove a rule or an isolation, given its id or the start of it."""
     return PolicyRemoval(True, (await editor.remove(call.path_value)).warnings)
 

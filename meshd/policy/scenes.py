@@ -38,6 +38,7 @@ from meshd.policy.selectors import (
 from meshd.policy.suggest import Suggester
 from meshd.policy.unmatched import advice, no_match, shadowed, unmatched
 from meshd.runtime.cluster import Cluster
+from meshd.runtime.tables import Tables
 from meshd.state import labels
 from meshd.state.internet import host_addresses
 from meshd.state.rulings import Flow, Ruling
@@ -71,9 +72,7 @@ def scene_of(ctx: PolicyContext, network: NetworkId, endpoints: Iterable[Endpoin
     published = {each.name: each.published for each in ctx.service_table.on(network).values()}
     policy = ctx.policies.of(network)
     hosts = host_addresses(cluster.hosts.values())
-    return Scene(
-        cluster.networks[network], policy, [*endpoints], resolvers(cluster, ctx.resolver), published, hosts
-    )
+    return Scene(cluster.networks[network], policy, [*endpoints], resolvers(ctx.resolver), published, hosts)
 
 
 async def _resolved(
@@ -101,7 +100,7 @@ async def _resolved(
     return {(own, ip): names for answer in answers.values() for own, names in answer}
 
 
-def resolvers(cluster: Cluster, resolver: Resolver) -> list[bytes]:
+def resolvers(resolver: Resolver) -> list[bytes]:
     """Return the DNS servers that this host's containers may always query."""
     return [ipaddress.ip_address(each).packed for each in resolver.redirected]
 
@@ -241,13 +240,13 @@ async def judge_flow(ctx: PolicyContext, flow: Flow) -> Ruling | None:
     return Ruling(found.allowed, found.reason, found.remedy)
 
 
-def notes_on(cluster: Cluster, policies: Policies, entries: Sequence[Entry]) -> list[str]:
+def notes_on(tables: Tables, policies: Policies, entries: Sequence[Entry]) -> list[str]:
     """Return a note for each selector in the rule or the isolations of one command that matches nothing."""
     first, network = entries[0], entries[0].network
-    if network not in cluster.networks:
+    if network not in tables.networks:
         return []
-    shown, services = cluster.networks.shown(network) or "", policies.of(network).services
-    endpoints = [cluster.endpoints[id_] for id_ in cluster.endpoints.on(network)]
+    shown, services = tables.networks.shown(network) or "", policies.of(network).services
+    endpoints = [tables.endpoints[id_] for id_ in tables.endpoints.on(network)]
     if isinstance(first, Rule):
         ends = [*map(parse_selector, (first.source, first.destination))]
         return shadowed(ends, endpoints, services) + [
@@ -279,7 +278,7 @@ def _is_on(selector: Selector, scene: Scene) -> bool:
 
 
 def _judgement(
-    cluster: Cluster,
+    tables: Tables,
     id_: NetworkId,
     scene: Scene,
     outcomes: list[Outcome],
@@ -287,7 +286,7 @@ def _judgement(
     ports: Ports,
 ) -> Judgement:
     """Combine the verdicts on sample flows into one judgement, which reports the flow that fares worst."""
-    network = cluster.networks.shown(id_) or ""
+    network = tables.networks.shown(id_) or ""
     if isolates_ports(scene.network) and any(
         each.source.peer.role is each.destination.peer.role is Role.ENDPOINT for each in outcomes
     ):
@@ -296,7 +295,7 @@ def _judgement(
     verdict, reason, remedy = worst.verdict, explain(worst), ""
     if verdict.dropped or verdict.audited:
         reason += _near_miss(
-            scene.policy, worst, [cluster.endpoints[each] for each in cluster.endpoints.on(id_)]
+            scene.policy, worst, [tables.endpoints[each] for each in tables.endpoints.on(id_)]
         )
     if verdict.dropped and any(each.verdict.allowed for each in outcomes):
         reason += "; other flows between them are allowed"
@@ -306,7 +305,7 @@ def _judgement(
     if note := imagined_note([worst]):
         reason += f" ({note})"
     # The suggested rule covers the whole address or port range that was asked about, not just the sample.
-    known = (endpoint_peer(cluster.endpoints[each]) for each in cluster.endpoints.on(id_))
+    known = (endpoint_peer(tables.endpoints[each]) for each in tables.endpoints.on(id_))
     suggester = Suggester(scene.policy, known if verdict.dropped or verdict.audited else ())
     chosen = suggester.caller(worst.source.peer), suggester.called(worst.destination.peer, *worst.ports[:2])
     ends = [

@@ -23,6 +23,7 @@ from meshd.networks import twins
 from meshd.networks.removal import remove_network
 from meshd.networks.twins import Pair
 from meshd.networks.update import NetworkUpdate, update_network
+from meshd.node import Node
 from meshd.policy import enforceable, records, requests
 from meshd.policy.editor import Editor
 from meshd.policy.propagation import Rollout
@@ -31,6 +32,8 @@ from meshd.policy.rules import expand
 from meshd.policy.selectors import Form
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.clusterlock import ClusterLock
+from meshd.runtime.events import EventBus
+from meshd.runtime.peers import Peers
 from meshd.runtime.tables import Tables
 from meshd.services import manage, spec
 from meshd.services.context import ServiceContext
@@ -53,27 +56,27 @@ SYNCS_AT_ONCE = 8
 TWINS = AlarmKind("twin-networks", check="networks", conflict=True)
 
 
-def warnings(cluster: Cluster, service_table: ServiceTable, policies: Policies) -> list[str]:
+def warnings(tables: Tables, service_table: ServiceTable, policies: Policies) -> list[str]:
     """Describe the networks that have lost their name, for `apply` and `export`, which do not cover them."""
     return [
-        f"{cluster.networks.shown(pair.twin)} is left out: "
-        + _alarm(cluster, pair, obstacle(cluster, service_table, policies, pair)).text
-        for pair in twins.pairs(cluster)
+        f"{tables.networks.shown(pair.twin)} is left out: "
+        + _alarm(tables, pair, obstacle(tables, service_table, policies, pair)).text
+        for pair in twins.pairs(tables)
     ]
 
 
-def obstacle(cluster: Cluster, service_table: ServiceTable, policies: Policies, pair: Pair) -> str:
+def obstacle(tables: Tables, service_table: ServiceTable, policies: Policies, pair: Pair) -> str:
     """Return why a twin cannot be merged into its keeper, or "" if it can."""
-    twin, keeper = (cluster.networks[id_] for id_ in pair)
-    if any(cluster.store.get(Kind.LOCAL_NETWORK, id_) for id_ in pair):
+    twin, keeper = (tables.networks[id_] for id_ in pair)
+    if any(tables.store.get(Kind.LOCAL_NETWORK, id_) for id_ in pair):
         return "one of them is a bridge network of this host"
     if twin.removing:
         return "it is being removed, but still has endpoints"
-    if cluster.has_containers(pair.twin):
+    if tables.has_containers(pair.twin):
         return "both have endpoints"
     if setting := twins.lost_protection(twin, keeper):
         return f"it is {setting}, and {keeper.name} is not"
-    if _may_have_stopped_containers(cluster, pair):
+    if _may_have_stopped_containers(tables, pair):
         return "it has other subnets, which stopped containers may still need"
     policy = policies.of(pair.twin)
     try:
@@ -88,10 +91,10 @@ def obstacle(cluster: Cluster, service_table: ServiceTable, policies: Policies, 
         return error.cause
     if prefix := next(_foreign_prefixes(policy.rules.values(), twin, keeper), None):
         return f"a rule names {prefix}, which is in a subnet that only one of them has"
-    if cluster.has_containers(pair.keeper) and _has_old_policy(cluster, pair):
+    if tables.has_containers(pair.keeper) and _has_old_policy(tables, pair):
         return f"it has policy that may be from an earlier version of meshd, which {keeper.name} lacks"
-    if away := twins.owners(cluster, pair.twin).difference(cluster.alive()):
-        return f"it may have endpoints on {cluster.host_names(away)} (unreachable)"
+    if away := twins.owners(tables, pair.twin).difference(tables.alive()):
+        return f"it may have endpoints on {tables.host_names(away)} (unreachable)"
     return ""
 
 
@@ -193,7 +196,7 @@ class Merger:
         if late or self._cluster.networks.shared_names:
             self._wake.set()
         if change.key.kind == Kind.NETWORK:
-            _announce(self._cluster, change)
+            _announce(self._cluster, self._cluster.events, change)
 
     async def run(self) -> None:
         """Run rounds while there is work, until cancelled."""
@@ -210,10 +213,10 @@ class Merger:
         self._late = self._late and bool(_merged(cluster))
         self._pause -= 1
         if self._pause <= 0 and self._cluster_lock.arbiter() == cluster.me:
-            if cluster.allocation_stopped or not await self._work():
+            if cluster.alarms.allocation_stopped or not await self._work():
                 self._pause = RETRY_ROUNDS
         elif self._pause <= 0:
-            self._late = self._late and any(_late_records(cluster))
+            self._late = self._late and any(_late_records(cluster, cluster.node))
         self._report()
 
     async def _work(self) -> bool:
@@ -225,14 +228,16 @@ class Merger:
             if self._due(pair)
             and not obstacle(cluster, self._service_ctx.service_table, self._policies, pair)
         ]
-        synced = await _sync(cluster, {host for pair in ready for host in twins.owners(cluster, pair.twin)})
+        synced = await _sync(
+            cluster, cluster.peers, {host for pair in ready for host in twins.owners(cluster, pair.twin)}
+        )
         for pair in ready:
             try:
                 await _merge(cluster, self._service_ctx, self._policies, self._editor, pair, synced)
             except MeshdError as error:
                 self._back_off(pair.twin, error.cause)
         late, self._late = self._late, False
-        for pair in {*_late_records(cluster)} if late else ():
+        for pair in {*_late_records(cluster, cluster.node)} if late else ():
             try:
                 await _copy(cluster, self._service_ctx, self._editor, pair)
             except MeshdError as error:
@@ -260,19 +265,19 @@ class Merger:
                 cluster.alarms.report(_alarm(cluster, pair, why or failure.why))
 
 
-async def _sync(cluster: Cluster, hosts: set[HostId]) -> set[HostId]:
+async def _sync(tables: Tables, peers: Peers, hosts: set[HostId]) -> set[HostId]:
     """Sync with the live ``hosts``. Return those whose records this host now has, including itself."""
-    synced, limiter = {cluster.me}, trio.CapacityLimiter(SYNCS_AT_ONCE)
+    synced, limiter = {tables.me}, trio.CapacityLimiter(SYNCS_AT_ONCE)
 
     async def sync(host: HostId, address: Address) -> None:
         async with limiter:
             with trio.move_on_after(SYNC_S):
-                if await cluster.streams.exchange(host, address):
+                if await peers.streams.exchange(host, address):
                     synced.add(host)
 
     async with trio.open_nursery() as nursery:
-        for host in hosts.intersection(cluster.alive()) - synced:
-            nursery.start_soon(sync, host, cluster.members[host].address)
+        for host in hosts.intersection(tables.alive()) - synced:
+            nursery.start_soon(sync, host, tables.members[host].address)
     return synced
 
 
@@ -296,7 +301,7 @@ async def _merge(
     if silent := twins.owners(cluster, pair.twin) - synced:
         raise Unavailable(f"it may have endpoints on {cluster.host_names(silent)} (no answer over TCP)")
     twin, keeper = (cluster.networks[id_] for id_ in pair)
-    if _copies(cluster, pair, Kind.ISOLATION):
+    if _copies(cluster, cluster.node, pair, Kind.ISOLATION):
         await enforceable.check_isolation(cluster, pair.keeper, keeper)
     if not possible():
         return
@@ -326,40 +331,40 @@ async def _copy(cluster: Cluster, service_ctx: ServiceContext, editor: Editor, p
             return isinstance(item.body, Rule) and bool(names & {item.body.source, item.body.destination})
 
         await rollout.commit(
-            [item for item in _copies(cluster, pair, Kind.RULE) if not names_a_service(item)]
+            [item for item in _copies(cluster, cluster.node, pair, Kind.RULE) if not names_a_service(item)]
         )
-        await rollout.commit(_copies(cluster, pair, Kind.ISOLATION))
+        await rollout.commit(_copies(cluster, cluster.node, pair, Kind.ISOLATION))
         for service in services:
             await rollout.confirm([await manage.copy(service_ctx, service, pair.keeper)])
-        await rollout.commit(_copies(cluster, pair, Kind.RULE))
+        await rollout.commit(_copies(cluster, cluster.node, pair, Kind.RULE))
 
 
-def _copies(cluster: Cluster, pair: Pair, kind: Kind) -> list[Item]:
+def _copies(tables: Tables, node: Node, pair: Pair, kind: Kind) -> list[Item]:
     """Build the records that give the keeper the twin's rules or isolations, where those are newer.
 
     A copy keeps its version, so it never revives an entry that was later removed from the keeper. Tombstones
     are not copied: a merge never removes a rule or an isolation from the keeper.
     """
     copies = []
-    for item in cluster.store.live(kind):
+    for item in tables.store.live(kind):
         body = item.body
         if not isinstance(body, records.Entry) or body.network != pair.twin:
             continue
         body = msgspec.structs.replace(body, network=pair.keeper, proof=b"")
         copy = msgspec.structs.replace(item, id=records.id_of(body), body=body)
-        if cluster.store.newer(copy):
+        if tables.store.newer(copy):
             # Sign on behalf of the writer, so that the copy is withdrawn if that host was expelled.
-            copies.append(cluster.node.authority.vouch(copy))
+            copies.append(node.authority.vouch(copy))
     return copies
 
 
-def _missing_services(cluster: Cluster, pair: Pair) -> list[Service]:
+def _missing_services(tables: Tables, pair: Pair) -> list[Service]:
     """List the twin's services that the keeper lacks. After the merge, a removed service stays removed."""
-    bodies = (item.body for item in cluster.store.live(Kind.SERVICE))
+    bodies = (item.body for item in tables.store.live(Kind.SERVICE))
     found = []
     for service in _operators(b for b in bodies if isinstance(b, Service) and b.network == pair.twin):
-        there = cluster.store.get(Kind.SERVICE, service_id(pair.keeper, service.name))
-        if there is None or (there.dead and pair.twin in cluster.networks):
+        there = tables.store.get(Kind.SERVICE, service_id(pair.keeper, service.name))
+        if there is None or (there.dead and pair.twin in tables.networks):
             found.append(service)
     return found
 
@@ -370,11 +375,11 @@ def _merged(tables: Tables) -> list[Pair]:
     return [Pair(id_, heir) for id_ in dead if (heir := twins.heir(tables, id_))]
 
 
-def _late_records(cluster: Cluster) -> Iterator[Pair]:
+def _late_records(tables: Tables, node: Node) -> Iterator[Pair]:
     """Yield the merged twins that have records which their heirs lack."""
-    for pair in _merged(cluster):
+    for pair in _merged(tables):
         kinds = (Kind.RULE, Kind.ISOLATION)
-        if any(_copies(cluster, pair, kind) for kind in kinds) or _missing_services(cluster, pair):
+        if any(_copies(tables, node, pair, kind) for kind in kinds) or _missing_services(tables, pair):
             yield pair
 
 
@@ -385,14 +390,14 @@ def _lost_settings(twin: Network, keeper: Network) -> list[str]:
     return found + sorted({key for key, _ in asked_options(twin).items() ^ asked_options(keeper).items()})
 
 
-def _announce(cluster: Cluster, change: Change) -> None:
+def _announce(tables: Tables, events: EventBus, change: Change) -> None:
     """Tell the operator that a twin was merged, and which of its settings no longer apply."""
-    twin, heir = change.former, twins.heir(cluster, change.key.id)
+    twin, heir = change.former, twins.heir(tables, change.key.id)
     if not isinstance(twin, Network) or heir is None:
         return
-    keeper, subnets = cluster.networks[heir], ", ".join(subnet.cidr for subnet in twin.subnets)
+    keeper, subnets = tables.networks[heir], ", ".join(subnet.cidr for subnet in twin.subnets)
     text = f"network {twin.name} was created twice, and the empty one ({subnets}) was merged into the other"
     if lost := _lost_settings(twin, keeper):
         text += f", which differs in: {', '.join(lost)}"
     log.warning(text, id=text_id(change.key.id), into=text_id(heir))
-    cluster.events.publish("conflict", network=twin.name, text=text)
+    events.publish("conflict", network=twin.name, text=text)

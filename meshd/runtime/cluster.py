@@ -1,16 +1,15 @@
-"""The Cluster object: this host's view of the cluster, which all features share.
+"""The Cluster object, which connects the objects that features share, and routes events between them.
 
-Features change the store only through ``commit``, which writes to disk before it notifies peers. Every
-change, local or remote, then passes through ``on_event`` exactly once. That is the only place that updates
-the lookup tables (tables.py), the journal and the reconciler, and it calls the features' hooks last.
+A function should take only those of the objects that it uses. Every change to a record, local or remote,
+passes through ``on_event`` exactly once. That is the only place that updates the lookup tables, the journal
+and the reconciler, and it calls the features' hooks last.
 """
 
 import hashlib
-import time
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from pathlib import Path
-from typing import NamedTuple, TypeVar, TypeVarTuple
+from typing import NamedTuple
 
 import msgspec
 import structlog
@@ -18,21 +17,16 @@ import trio
 
 from meshd.alarms import Alarm
 from meshd.config import Settings
-from meshd.errors import MeshdError
 from meshd.kernel.host import brnetfilter
 from meshd.kernel.namespace import Namespace
 from meshd.kernel.wireguard.tunnel import Wireguard
-from meshd.messages import Message
 from meshd.model import (
     Address,
     EndpointId,
     HostId,
     Item,
-    Key,
     Kind,
     NetworkId,
-    Version,
-    carries_authority,
     text_id,
 )
 from meshd.node import (
@@ -51,25 +45,24 @@ from meshd.plan.host.forwarding import Forwarding
 from meshd.plan.view import View
 from meshd.runtime import running
 from meshd.runtime.alarms import Alarms
+from meshd.runtime.clock import Clock
 from meshd.runtime.diskwriter import DiskWriter
 from meshd.runtime.events import EventBus
 from meshd.runtime.gossip import Gossip
 from meshd.runtime.hooks import Hooks, Registry
 from meshd.runtime.lag import Lag
+from meshd.runtime.livetables import LiveTables
 from meshd.runtime.locks import Locks
+from meshd.runtime.peers import Peers
 from meshd.runtime.reconcile import Reconciler
-from meshd.runtime.reports import Outranked
 from meshd.runtime.streams import Streams
-from meshd.runtime.tables import Tables
+from meshd.runtime.tasks import Tasks
+from meshd.runtime.writer import RecordWriter
 from meshd.state.networks.encrypted import is_encrypted
 from meshd.state.store import Change, Store
-from meshd.swim.members import Member, State
-from meshd.wire.codec import decode_item, encode_item
+from meshd.swim.members import Member
 
 log = structlog.get_logger()
-
-T = TypeVar("T")
-Args = TypeVarTuple("Args")
 
 
 class Drivers(NamedTuple):
@@ -81,11 +74,14 @@ class Drivers(NamedTuple):
     wireguard: Wireguard
 
 
-class Cluster(Tables):
+class Cluster(LiveTables):
     """One host's view of the cluster.
 
     The drivers (gossip, streams, reconciler, WireGuard) need a reference to this object, so the constructor
     creates them by calling ``connect``. The lookup tables stay empty until ``load``.
+
+    A Cluster can be passed wherever ``Tables`` are wanted. The other shared objects are its attributes:
+    ``writer``, ``peers``, ``clock``, ``tasks``, ``alarms``, ``events``, ``locks`` and ``reconciler``.
     """
 
     def __init__(
@@ -96,6 +92,8 @@ class Cluster(Tables):
         source: Path,
         store: Store,
         disk: DiskWriter,
+        clock: Clock,
+        events: EventBus,
         entropy: Callable[[int], bytes],
         boot_id: str,
         mark: str,
@@ -107,42 +105,40 @@ class Cluster(Tables):
         former_operators: tuple[bytes, ...] = (),
         tunnel_key: bytes = b"",
     ) -> None:
-        super().__init__(me, store, bound.packed)
+        super().__init__(me, boot_id, mark, store, bound.packed)
+        self.clock = clock
         self.settings = settings
         self.source = source
         self.entropy = entropy
-        self.boot_id = boot_id
         self.secret = secret
         self.operator = operator  # the operator's public key that this host trusts, or b"" if there is none
         self.former_operators = former_operators
         """The operator's earlier public keys. This host still accepts expulsions signed with them."""
         self.tunnel_key = tunnel_key  # this host's public WireGuard key
-        self.mark = mark
         self.kernel = kernel
         self.hooks = Registry()
-        self.events = EventBus(time.time)
+        self.events = events
         self.alarms = Alarms(self.events.publish)
         self.aged: frozenset[HostId] = frozenset()
         """The hosts that have been failed for so long that their FDB and neighbour entries are deleted."""
         self.lag = Lag()
         self.disk = disk
         self.bound = bound  # the address to which the gossip sockets were bound at start-up
-        # The records that ``commit`` has just written, so that ``on_event`` does not write them again.
-        self._durable: set[tuple[Key, Version]] = set()
-        self._sequence = store.own_sequence(me)
-        self._nursery: trio.Nursery | None = None
+        self.tasks = Tasks()
         self.locks = Locks()
         self.forwarding: Forwarding | None = None
         self.ready = False
-        self.kept: frozenset[NetworkId] = frozenset()
-        """Networks that have running containers but no record. Their devices are kept in the kernel."""
         self._keeps_tunnel = False
         self.held: dict[EndpointId, Item] = {}
         """The records of running endpoints that only the lookup tables still have (running.py)."""
         self.bridge_netfilter = brnetfilter.is_loaded()
         self.left = trio.Event()
-        self.gossip, self.streams, self.reconciler, self.wireguard = connect(self)
-        self.started_at = self.now()
+        self.gossip, streams, self.reconciler, self.wireguard = connect(self)
+        self.peers = Peers(self, self.gossip, streams, self.hooks.queries, self.locks.query_streams)
+        self.writer = RecordWriter(
+            me, store, disk, self.gossip, partial(self._follow, sender=None), self._report
+        )
+        self.started_at = self.clock.now()
 
     def load(self, features: Iterable[Hooks]) -> None:
         """Register the features' hooks, then fill all lookup tables from the store."""
@@ -154,14 +150,6 @@ class Cluster(Tables):
             change = Change(item.key, item, None)
             self.derive(change, self.started_at)
             self.hooks.index(change)
-
-    def part(self, form: type[T]) -> T:
-        """Return the object of class ``form`` in which a feature keeps its state (Hooks.parts)."""
-        return self.hooks.part(form)
-
-    def start(self, nursery: trio.Nursery) -> None:
-        """Set the nursery in which event handlers start their tasks."""
-        self._nursery = nursery
 
     @property
     def node(self) -> Node:
@@ -178,39 +166,8 @@ class Cluster(Tables):
         """All known hosts, this one included."""
         return self.node.swim.members
 
-    @property
-    def allocation_stopped(self) -> str:
-        """The reason why this host must not allocate addresses, or "" if it may.
-
-        Allocation stops while this host is leaving, and while another daemon has its identity. It also stops
-        after this host has lost state, until it has learnt from its peers which addresses it handed out
-        (Node.in_sync).
-        """
-        return self.alarms.allocation_stopped
-
-    def background(self, job: Callable[[*Args], Awaitable[object]], *args: *Args) -> None:
-        """Run a job in the background. A MeshdError from it is logged and does not stop the daemon."""
-
-        async def guarded() -> None:
-            try:
-                await job(*args)
-            except MeshdError as error:
-                name = (job.func if isinstance(job, partial) else job).__name__
-                log.warning("background task failed", task=name, error=error.what, seldom=True)
-
-        self.spawn(guarded)
-
-    def in_background(self, job: Callable[[*Args], Awaitable[object]]) -> Callable[[*Args], None]:
-        """Return an event handler that passes its arguments to ``job``, and runs it in the background."""
-        return lambda *args: self.background(job, *args)
-
-    def now(self) -> float:
-        """Monotonic seconds."""
-        return self.gossip.now()
-
-    def wall_ms(self) -> int:
-        """Return Unix time in milliseconds, for display and for incarnations."""
-        return time.time_ns() // 1_000_000
+    def _alive_ids(self) -> Iterable[HostId]:
+        return self.node.swim.alive_ids()
 
     def view(self) -> View:
         """Return the cluster state as the reconciler reads it. The view's mappings are live, not copies."""
@@ -236,7 +193,9 @@ class Cluster(Tables):
 
     def deletions_allowed(self) -> bool:
         """Return whether the reconciler may delete the kernel objects that no record accounts for."""
-        return self.node.in_sync(self.now()) and not any(blocks() for blocks in self.hooks.blocks_deletions)
+        return self.node.in_sync(self.clock.now()) and not any(
+            blocks() for blocks in self.hooks.blocks_deletions
+        )
 
     def check_bridge_netfilter(self) -> None:
         """Reprogram the kernel if br_netfilter was loaded or unloaded. Call periodically."""
@@ -278,75 +237,6 @@ class Cluster(Tables):
         if before.firewall != settings.firewall:
             self.reprogram(None)
 
-    # --- changing -------------------------------------------------------------------------------------------
-    async def commit(self, items: Sequence[Item], forget: Sequence[Key] = ()) -> None:
-        """Write records to disk, then put them in the in-memory store and broadcast them.
-
-        ``forget`` names host-local records to delete in the same write. The commit completes even if the
-        caller is cancelled, because the store must match the disk.
-
-        Raises Unavailable if the write fails, in which case nothing has changed.
-        """
-        items = [self.node.authority.sign(item) if carries_authority(item) else item for item in items]
-        for item in items:
-            # Raises if a field is out of range, since peers would reject such a record.
-            decode_item(encode_item(item), local=True)
-
-        def put() -> None:
-            for key in forget:
-                self._follow(Change(key, None, self.store.drop(key)), None)
-            self._durable = {(item.key, item.version) for item in items}
-            self.node.put(items, self.now())
-            self.gossip.pump()
-            # Drop leftovers: records that the store rejected as not newer caused no event.
-            self._durable.clear()
-            for item in items:
-                if (stored := self.store.lookup(item.key)) is not None and stored.version > item.version:
-                    self._report(Outranked(item))
-
-        with trio.CancelScope(shield=True):
-            await self.disk.commit([*items, *forget], put)
-
-    async def on_disk(self) -> None:
-        """Wait until all queued journal entries are on disk. Raises Unavailable."""
-        await self.disk.commit(())
-
-    def next_seq(self) -> int:
-        """Return the sequence number for this host's next ENDPOINT write. Numbers are never reused."""
-        self._sequence = max(self._sequence, self.store.own_sequence(self.me)) + 1
-        return self._sequence
-
-    async def collect_tombstones(self) -> None:
-        """If this host's endpoints have left many tombstones, write the records that let hosts drop them.
-
-        Call periodically: one call renumbers the live endpoint records, and a later call raises the floor.
-        """
-        items = self.store.collect(self.me)
-        if items:
-            # ``Store.collect`` has used new sequence numbers, which ``next_seq`` must not return again.
-            self._sequence = max(self._sequence, *(item.seq for item in items))
-            await self.commit(items)
-
-    # --- other hosts ----------------------------------------------------------------------------------------
-    def send(self, to: HostId, messages: Sequence[Message]) -> None:
-        """Send messages to one host, in this order."""
-        self.node.send(to, *messages, now=self.now())
-        self.gossip.pump()
-
-    def alive(self) -> list[HostId]:
-        """Return the hosts that are alive, this one included."""
-        return sorted({self.me, *self.node.swim.alive_ids()})
-
-    @property
-    def may_miss_edits(self) -> bool:
-        """Whether a member is unreachable, and so may have edited a record without this host's knowledge.
-
-        A command that seems to change nothing must then write its record again, or an earlier edit would win.
-        """
-        silent = {id_ for id_, each in self.members.items() if each.state in (State.SUSPECT, State.FAILED)}
-        return not silent.issubset(self.gone())
-
-    # --- events ---------------------------------------------------------------------------------------------
     def on_event(self, event: NodeEvent) -> None:
         """Handle one event from the gossip core, then pass it to the features."""
         match event:
@@ -362,29 +252,20 @@ class Cluster(Tables):
             case AdmissionChanged():
                 self.follow_host(event.host)
             case SyncWanted():
-                self.spawn(self.streams.sync, event.peer, event.address)
+                self.tasks.spawn(self.peers.streams.sync, event.peer, event.address)
             case FetchWanted():
-                self.spawn(self.streams.fetch, event.peer, event.address, event.keys)
+                self.tasks.spawn(self.peers.streams.fetch, event.peer, event.address, event.keys)
             case StreamProbeWanted():
-                self.spawn(self.streams.probe, event.peer, event.address, event.nonce)
+                self.tasks.spawn(self.peers.streams.probe, event.peer, event.address, event.nonce)
             case Renewed():
-                self.streams.drop()
+                self.peers.streams.drop()
         self.hooks.on_event(event)
-
-    def spawn(self, function: Callable[[*Args], Awaitable[None]], *args: *Args) -> None:
-        """Start a task in the daemon's nursery. An exception from it stops the daemon."""
-        if self._nursery is not None:
-            self._nursery.start_soon(function, *args)
 
     def _changed(self, event: Changed) -> None:
         change = event.change
-        item = change.item
-        if item is None:
-            pass  # the record was dropped because its writer's floor rose; the new floor is already on disk
-        elif (item.key, item.version) in self._durable:
-            self._durable.discard((item.key, item.version))
-        else:
-            self.disk.note(item)
+        # Without an item, the record was dropped because its writer's floor rose. That floor is on disk.
+        if change.item is not None:
+            self.writer.journal(change.item)
         if change.key.kind != Kind.ENDPOINT:
             self._follow(change, event.source)
         elif screened := running.screen(self, self.held, change):
@@ -396,17 +277,17 @@ class Cluster(Tables):
         self._follow(Change(held.key, self.store.lookup(held.key), held), None)
 
     def _follow(self, change: Change, sender: HostId | None) -> None:
-        self.derive(change, self.now())
+        self.derive(change, self.clock.now())
         self.hooks.index(change)
         self.hooks.on_record(change, sender)
 
     def _report(self, event: object) -> None:
-        if self._nursery is not None:
+        if self.tasks.running:
             self.hooks.on_event(event)
 
     def reprogram(self, network: NetworkId | None, endpoint: EndpointId | None = None) -> None:
         """Update the kernel for one endpoint or service, for one network, or (with None) for all networks."""
-        if self._nursery is not None:
+        if self.tasks.running:
             self.reconciler.changed(network, endpoint)
 
 

@@ -79,10 +79,10 @@ class ClusterLock:
             return
         arbiter, previous = taken
         try:
-            cluster.spawn(self._renew, arbiter, request, released)
+            cluster.tasks.spawn(self._renew, arbiter, request, released)
             if previous != cluster.me and (address := cluster.node.address_of(previous)) is not None:
                 with trio.move_on_after(ANSWER_S):
-                    await cluster.streams.exchange(previous, address)
+                    await cluster.peers.streams.exchange(previous, address)
             yield
         finally:
             released.set()
@@ -139,7 +139,7 @@ class ClusterLock:
             return None
         try:
             with trio.fail_after(ANSWER_S):
-                replies = await cluster.streams.query(
+                replies = await cluster.peers.streams.query(
                     arbiter, address, messages.Query(QUERY.name, msgspec.json.encode(request))
                 )
             return msgspec.json.decode(replies[0].body, type=Answer)

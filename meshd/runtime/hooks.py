@@ -1,9 +1,9 @@
-"""The hooks by which a feature takes part in a running daemon. meshd/features.py lists the features."""
+"""The hooks by which a feature takes part in a running daemon. meshd/features.py builds the features."""
 
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple, TypeVar, cast
+from typing import Any, NamedTuple, TypeVar
 
 import msgspec
 
@@ -51,10 +51,8 @@ class Job(NamedTuple):
 
 @dataclass(frozen=True, kw_only=True)
 class Hooks:
-    """One feature's state, and the functions that the daemon calls."""
+    """The functions of a feature that the daemon calls."""
 
-    parts: Sequence[object] = ()
-    """The objects that hold the feature's state. ``cluster.part(cls)`` finds each by its class."""
     index: Mapping[int, Callable[[Change], None]] = field(default_factory=dict)
     """Maps a record kind to a function that updates the feature's lookup tables, and does nothing else.
 
@@ -96,7 +94,6 @@ class Registry:
     """The hooks of all features, in the order in which they were added."""
 
     def __init__(self) -> None:
-        self._parts: dict[type, object] = {}
         self._index: dict[int, list[Callable[[Change], None]]] = defaultdict(list)
         self._on_record: dict[int, list[Callable[[Update], None]]] = defaultdict(list)
         self._on_event: dict[type, list[Callable[[Any], None]]] = defaultdict(list)
@@ -112,7 +109,6 @@ class Registry:
 
     def add(self, hooks: Hooks) -> None:
         """Register one feature."""
-        self._parts |= {type(part): part for part in hooks.parts}
         _extend(self._index, hooks.index)
         _extend(self._on_record, hooks.on_record)
         _extend(self._on_event, hooks.on_event)
@@ -125,10 +121,6 @@ class Registry:
         self.blocks_deletions += hooks.blocks_deletions
         self.checks += hooks.checks
         self.queries |= {handler.query.name: handler for handler in hooks.queries}
-
-    def part(self, form: type[T]) -> T:
-        """Return the object of this class that a feature has registered."""
-        return cast("T", self._parts[form])
 
     def index(self, change: Change) -> None:
         """Update the features' lookup tables."""

@@ -4,6 +4,7 @@ from meshd.endpoints.detach import find
 from meshd.endpoints.propagation import Propagation
 from meshd.http.route import Call, Route
 from meshd.runtime.cluster import Cluster
+from meshd.runtime.tables import Tables
 from meshd.services import drain
 from meshd.services.dataplane import DataPlane
 from meshd.services.table import ServiceTable
@@ -32,9 +33,9 @@ async def _count_connections(cluster: Cluster, service_table: ServiceTable, call
     return await drain.connections(cluster, service_table, find(cluster, call.path_value))
 
 
-async def _list_services_of_endpoint(cluster: Cluster, service_table: ServiceTable, call: Call) -> list[str]:
+async def _list_services_of_endpoint(tables: Tables, service_table: ServiceTable, call: Call) -> list[str]:
     """List the names of the services that have this endpoint as a backend."""
-    return sorted(service_table[id_].name for id_ in service_table.selecting(find(cluster, call.path_value)))
+    return sorted(service_table[id_].name for id_ in service_table.selecting(find(tables, call.path_value)))
 
 
 ROUTES = (

@@ -134,7 +134,7 @@ class DataPlane:
                 self._ports_due = False
                 await self._check_ports()
             await self._sweep()
-            self._refused.expire(self._cluster.now() if self._table else math.inf)
+            self._refused.expire(self._cluster.clock.now() if self._table else math.inf)
 
     async def _route_internal_networks(self) -> None:
         cluster = self._cluster
@@ -222,7 +222,7 @@ class DataPlane:
             found = await reconciler.in_kernel_thread(kernel.redirected_tcp, ips)
             service_ips = {ip for each in self._served.services.values() for ip in each.ips}
             if ended := [each for each in found if ending.ends(each, service_ips)]:
-                self._refused.add(ended, self._cluster.now())
+                self._refused.add(ended, self._cluster.clock.now())
                 await reconciler.settled()
                 await reconciler.in_kernel_thread(kernel.forget_tcp, ended)
         if gone:

@@ -53,7 +53,7 @@ class Declared:
         )
         if before != after and not self._scheduled:
             self._scheduled = True
-            self._cluster.background(self.apply)
+            self._cluster.tasks.background(self.apply)
 
     async def apply(self) -> None:
         """Bring the declared services in line with their labels, and raise an alarm for those that are not.
@@ -64,7 +64,9 @@ class Declared:
         async with self._lock:
             self._scheduled = False
             self._again |= self._declarations.take_changed()
-            if not self._again or not state_is_current(self._cluster):
+            if not self._again or not state_is_current(
+                self._cluster, self._cluster.node, self._cluster.alarms, self._cluster.clock
+            ):
                 return
             # Existing services come first, because they may give up a host port that a new service needs.
             for id_ in sorted(self._again, key=lambda id_: (id_ not in self._table, id_)):

@@ -17,6 +17,7 @@ from meshd.kernel.firewall.conntrack import Conntrack
 from meshd.model import Endpoint, EndpointId, Kind, text_id
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.query import Query
+from meshd.runtime.reconcile import Reconciler
 from meshd.runtime.tables import Tables
 from meshd.services.dataplane import DataPlane
 from meshd.services.table import ServiceTable
@@ -113,14 +114,16 @@ async def connections(cluster: Cluster, service_table: ServiceTable, id_: Endpoi
     return Connections(sum(counts.values()), sorted(map(cluster.host_name, errors)))
 
 
-async def answer_connections(cluster: Cluster, data_plane: DataPlane, asked: _Question) -> int:
+async def answer_connections(
+    tables: Tables, reconciler: Reconciler, data_plane: DataPlane, asked: _Question
+) -> int:
     """Count the open connections that this host's DNAT has directed to an endpoint."""
-    endpoint = _endpoint(cluster, asked.endpoint)
+    endpoint = _endpoint(tables, asked.endpoint)
     if asked.draining and not endpoint.draining:
         raise Unavailable(f"it does not know yet that {endpoint.name} is draining")
     # Let the drain reach the kernel first. Otherwise a new connection could start after a count of zero.
     await data_plane.settled()
-    return await cluster.reconciler.in_kernel_thread(_count, frozenset(endpoint.ips))
+    return await reconciler.in_kernel_thread(_count, frozenset(endpoint.ips))
 
 
 def _count(ips: frozenset[bytes]) -> int:

@@ -16,6 +16,7 @@ from meshd.runtime.cluster import Cluster
 from meshd.runtime.clusterlock import ClusterLock
 from meshd.runtime.hooks import Hooks, Job
 from meshd.runtime.reports import PortsChanged
+from meshd.runtime.tables import Tables
 from meshd.services import backend_routes, drain, health, hostports, manage, pins, records
 from meshd.services.checker import Checker
 from meshd.services.context import ServiceContext
@@ -51,6 +52,7 @@ class ServicesFeature(Feature):
         prober: Prober,
     ) -> None:
         self.cluster = cluster
+        self.tables: Tables = cluster
         self.cluster_lock = cluster_lock
         self.propagation = propagation
         self.served = address_ctx.served
@@ -58,8 +60,8 @@ class ServicesFeature(Feature):
         self.data_plane = DataPlane(cluster, self.served, table)
         self.ctx = ServiceContext(cluster, address_ctx, table, self.data_plane)
         self.checker = Checker(cluster, partial(health.checks_of, table))
-        self.monitor = Monitor(cluster, table)
-        self.projects = Projects(cluster, table)
+        self.monitor = Monitor(cluster, cluster.alarms, cluster.events, table)
+        self.projects = Projects(cluster, cluster.alarms, table)
         self.declarations = Declarations(table)
         self.declared = Declared(self.ctx, table, self.declarations)
         self.liveness = Liveness(cluster, self.served, table)
@@ -103,7 +105,7 @@ class ServicesFeature(Feature):
             service = change.body if isinstance(change.body, Service) else None
             known = service or change.former
             if isinstance(known, Service):
-                manage.index_address(cluster, change)
+                manage.index_address(cluster, cluster.clock, change)
                 table.service_changed(known.network, change.key.id, service)
 
         def index_endpoint(change: Change) -> None:
@@ -118,7 +120,7 @@ class ServicesFeature(Feature):
 
         def release_address(change: Change) -> None:
             if (ended := records.ended(change.before, change.item)) is not None:
-                cluster.background(manage.release_address, cluster, ended)
+                cluster.tasks.background(manage.release_address, cluster, cluster.writer, ended)
 
         def index_member(change: Change) -> None:
             host, item = change.key.id, change.item
@@ -149,7 +151,6 @@ class ServicesFeature(Feature):
                 Job(plane.recheck, every_s=RECHECK_S),
                 Job(partial(manage.tidy_local, self.ctx), every_s=RECHECK_S),
             ],
-            parts=[table, self.served],
             rulesets=plane.balancer.rulesets,
             extend_view=[
                 lambda view: replace(view, services=self.served.services, served=self.served.networks)
@@ -203,7 +204,9 @@ class ServicesFeature(Feature):
                 drain.DRAIN.answered_by(
                     partial(drain.answer_drain, cluster, self.propagation, self.data_plane)
                 ),
-                drain.CONNECTIONS.answered_by(partial(drain.answer_connections, cluster, self.data_plane)),
-                health.QUERY.answered_by(partial(health.answer, cluster, self.service_table, self.checker)),
+                drain.CONNECTIONS.answered_by(
+                    partial(drain.answer_connections, cluster, cluster.reconciler, self.data_plane)
+                ),
+                health.QUERY.answered_by(partial(health.answer, self.service_table, self.checker)),
             ],
         )

@@ -56,7 +56,7 @@ async def failures(cluster: Cluster, service: Service, backends: Iterable[Backen
     return found
 
 
-async def answer(cluster: Cluster, service_table: ServiceTable, checker: Checker, asked: _Question) -> str:
+async def answer(service_table: ServiceTable, checker: Checker, asked: _Question) -> str:
     """Return why a local backend failed its last check, or "" if it passed."""
     check = checks_of(service_table, asked.endpoint).get(asked.service)
     return "" if check is None else checker.failures.get((asked.endpoint, check), "")

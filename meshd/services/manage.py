@@ -12,8 +12,10 @@ from meshd.model import ID_BYTES, Item, Kind, NetworkId, Service
 from meshd.networks import encryption, networks, peer_waits
 from meshd.plan import portranges
 from meshd.plan.portranges import PortRange
+from meshd.runtime.clock import Clock
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.tables import Tables
+from meshd.runtime.writer import RecordWriter
 from meshd.services import hostports, records, spec
 from meshd.services.context import ServiceContext
 from meshd.services.records import Source
@@ -51,7 +53,7 @@ async def create(ctx: ServiceContext, request: ServiceRequest, source: Source = 
         facts, id_ = networks.facts(network), service_id(network.id, name)
         spec.check_network(facts, settings)
         if id_ not in table:
-            _check_new(cluster, ctx.service_table, network)
+            _check_new(ctx.service_table, network)
             check_supported(cluster, network, name, settings, None)
             warnings = await check_published(cluster, ctx.service_table, network, settings, ())
             if await _write_new(ctx, network, name, settings, source):
@@ -88,7 +90,9 @@ async def update(ctx: ServiceContext, name: str, changes: ServiceUpdate) -> Outc
         settings = spec.parse_settings(spec.settings_of(service)._replace(**given))
         if settings == spec.settings_of(service):
             if cluster.may_miss_edits:
-                await cluster.commit([records.updated(item, settings, cluster.me, now_ms=cluster.wall_ms())])
+                await cluster.writer.commit(
+                    [records.updated(item, settings, cluster.me, now_ms=cluster.clock.wall_ms())]
+                )
             return Outcome(id_, False, [])
         warnings = await _write_update(cluster, ctx.service_table, item, settings, None)
     return Outcome(id_, True, warnings + await ctx.data_plane.settled())
@@ -117,7 +121,9 @@ async def _write_update(
     )
     if _record(cluster, item.id) != item:
         raise Conflict(f"another host has just changed service {service.name}", "try again")
-    await cluster.commit([records.updated(item, settings, cluster.me, source, now_ms=cluster.wall_ms())])
+    await cluster.writer.commit(
+        [records.updated(item, settings, cluster.me, source, now_ms=cluster.clock.wall_ms())]
+    )
     return warnings
 
 
@@ -127,17 +133,19 @@ async def remove(ctx: ServiceContext, name: str) -> None:
     async with cluster.locks.services:
         item = _record(cluster, find(cluster, ctx.service_table, name))
         if item.kind == Kind.LOCAL_SERVICE:
-            await cluster.commit([], forget=[item.key])
+            await cluster.writer.commit([], forget=[item.key])
         else:
-            await cluster.commit([records.removed(item, cluster.me), records.release(records.body_of(item))])
+            await cluster.writer.commit(
+                [records.removed(item, cluster.me), records.release(records.body_of(item))]
+            )
     await ctx.data_plane.settled()
 
 
-def find(cluster: Cluster, service_table: ServiceTable, text: str) -> ServiceId:
+def find(tables: Tables, service_table: ServiceTable, text: str) -> ServiceId:
     """Find a service by NAME, NETWORK/NAME or id. Raises NotFound, or Conflict if the name is ambiguous."""
     network, slash, name = text.rpartition("/")
     try:
-        among = [networks.resolve(cluster, network).id] if slash else list(cluster.networks)
+        among = [networks.resolve(tables, network).id] if slash else list(tables.networks)
     except BadRequest:  # the networks "host" and "none" have no services
         among = []
     found = (
@@ -151,27 +159,27 @@ def find(cluster: Cluster, service_table: ServiceTable, text: str) -> ServiceId:
         raise NotFound(f"there is no service {text[:140]!r}", LIST_THEM)
     if found[1:]:
         choices = sorted(
-            f"{cluster.networks[service_table[id_].network].name}/{service_table[id_].name}" for id_ in found
+            f"{tables.networks[service_table[id_].network].name}/{service_table[id_].name}" for id_ in found
         )
         raise Conflict(f"several networks have a service {name}", f"write {' or '.join(choices)}")
     return found[0]
 
 
-def index_address(cluster: Cluster, change: Change) -> None:
+def index_address(tables: Tables, clock: Clock, change: Change) -> None:
     """Mark a service's address as used. When the service is removed, delay the address's reuse."""
     before, after = change.former, change.body
     if isinstance(before, Service) and not (isinstance(after, Service) and after.index == before.index):
-        cluster.usage.unreserve(change.key.id)
-        cluster.usage.rest(before.network, before.index, cluster.now())
+        tables.usage.unreserve(change.key.id)
+        tables.usage.rest(before.network, before.index, clock.now())
     if isinstance(after, Service):
-        cluster.usage.reserve(after.network, after.index, change.key.id)
+        tables.usage.reserve(after.network, after.index, change.key.id)
 
 
-async def release_address(cluster: Cluster, service: Service) -> None:
+async def release_address(tables: Tables, writer: RecordWriter, service: Service) -> None:
     """Release the address of a removed or replaced service, unless another host has done so."""
     grant = records.release(service)
-    if cluster.store.get(grant.kind, grant.id) is None:
-        await cluster.commit([grant])
+    if tables.store.get(grant.kind, grant.id) is None:
+        await writer.commit([grant])
 
 
 async def tidy_local(ctx: ServiceContext) -> None:
@@ -186,7 +194,7 @@ async def tidy_local(ctx: ServiceContext) -> None:
             service = records.body_of(item)
             holders = cluster.usage.of(service.network).holders.get(service.index, ())
             if service.network not in cluster.claims:
-                await cluster.commit([], forget=[item.key])
+                await cluster.writer.commit([], forget=[item.key])
             elif any(id_ in cluster.endpoints for id_ in holders):
                 network = networks.by_id(cluster, service.network)
                 settings, source = spec.settings_of(service), records.source_of(service)
@@ -200,7 +208,7 @@ def _record(tables: Tables, id_: ServiceId) -> Item:
     return item
 
 
-def _check_new(cluster: Cluster, service_table: ServiceTable, network: Item) -> None:
+def _check_new(service_table: ServiceTable, network: Item) -> None:
     facts = networks.facts(network)
     if facts.removing:
         raise Conflict(f"network {facts.name} is being removed", "choose another network")
@@ -209,12 +217,12 @@ def _check_new(cluster: Cluster, service_table: ServiceTable, network: Item) -> 
 
 
 def check_supported(
-    cluster: Cluster, network: Item, name: str, settings: Settings, before: Settings | None
+    tables: Tables, network: Item, name: str, settings: Settings, before: Settings | None
 ) -> None:
     """Raise Conflict unless all hosts support a new service, or the options that ``before`` lacks."""
     if networks.is_local(network):
         return
-    members, gone = cluster.members.values(), cluster.gone()
+    members, gone = tables.members.values(), tables.gone()
     if before is None:
         capabilities.require(CAPABILITY, members, gone, f"create service {name}")
     had = {} if before is None else spec.capabilities_for(before)
@@ -271,24 +279,26 @@ async def _write_new(
     to = obtain.Recipient(ctx.address_ctx, network, layout, cluster.entropy(ID_BYTES))
     if not local:
         # Reserving the address writes a grant, which needs up-to-date records.
-        await peer_waits.check_fresh(cluster)
+        await peer_waits.check_fresh(cluster, cluster.node, cluster.gossip, cluster.clock)
     try:
-        index = await obtain.reserve(to, _highest_free(cluster, layout, network) if local else None)
+        index = await obtain.reserve(
+            to, _highest_free(cluster, cluster.clock, layout, network) if local else None
+        )
         networks.by_id(cluster, network.id)
         if id_ in ctx.service_table and not replace:
             return False
         grants = [] if local else [records.reservation(cluster.grants, network.id, index, cluster.me)]
         service = Service(
             network.id, name, index, layout.ips(index), cluster.me, b"".join(grant.id for grant in grants),
-            cluster.wall_ms(), **settings._asdict(), **source._asdict(),
+            cluster.clock.wall_ms(), **settings._asdict(), **source._asdict(),
         )  # fmt: skip
         before = cluster.store.get(Kind.LOCAL_SERVICE if local else Kind.SERVICE, id_)
         item = records.created(service, before, int.from_bytes(cluster.entropy(8), "big"))
-        await cluster.commit([*grants, item])
+        await cluster.writer.commit([*grants, item])
     finally:
         cluster.usage.unreserve(to.endpoint)
     if grants and _lost(cluster, item):
-        await release_address(cluster, service)
+        await release_address(cluster, cluster.writer, service)
     space.fetch_ahead(cluster, ctx.address_ctx.grant_requests, network)
     return True
 
@@ -298,13 +308,13 @@ def _lost(tables: Tables, item: Item) -> bool:
     return records.ended(item, tables.store.get(item.kind, item.id)) is not None
 
 
-def _highest_free(cluster: Cluster, layout: Layout, network: Item) -> int | None:
+def _highest_free(tables: Tables, clock: Clock, layout: Layout, network: Item) -> int | None:
     """Return the index of a bridge network's highest free address, for a new service.
 
     After a downgrade, an earlier version of meshd considers the service's address free. But that version
     assigns the highest address last, so a clash is unlikely.
     """
-    use, now = cluster.usage.of(network.id), cluster.now()
+    use, now = tables.usage.of(network.id), clock.now()
     for part in layout.spaces:
         for index in range(*part.auto)[::-1][:HIGHEST_TRIES]:
             free = index not in use.holders and not use.cooling(index, now)

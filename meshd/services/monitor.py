@@ -9,8 +9,10 @@ import trio
 from meshd import shell
 from meshd.alarms import Alarm, AlarmKind
 from meshd.model import Endpoint, EndpointId, Service, text_first, text_id, text_ip
-from meshd.runtime.cluster import Cluster
+from meshd.runtime.alarms import Alarms
 from meshd.runtime.eventlog import endpoint_fields
+from meshd.runtime.events import EventBus
+from meshd.runtime.tables import Tables
 from meshd.services.table import Backend, ServiceId, ServiceTable
 from meshd.services.trouble import Trouble
 from meshd.state import checkresults, readiness
@@ -67,8 +69,11 @@ class _Faults:
 class Monitor:
     """Counts each service's backends by state, and reports changes as events and alarms."""
 
-    def __init__(self, cluster: Cluster, table: ServiceTable) -> None:
-        self._cluster, self._table = cluster, table
+    def __init__(self, tables: Tables, alarms: Alarms, events: EventBus, table: ServiceTable) -> None:
+        self._tables = tables
+        self._alarms = alarms
+        self._events = events
+        self._table = table
         self._counts: dict[ServiceId, Counter[str]] = {}
         self._faults: dict[ServiceId, _Faults] = {}  # only for services that had a fault recently
         self._due = set(table)
@@ -107,7 +112,7 @@ class Monitor:
             self._faults[id_] = faults
         if is_known and was_down != faults.is_down:
             fields = self._fields(id_, service)
-            self._cluster.events.publish("service-down" if faults.is_down else "service-up", **fields)
+            self._events.publish("service-down" if faults.is_down else "service-up", **fields)
 
     def _update_alarms(self) -> None:
         down, flapping, partial = [], [], {}
@@ -123,16 +128,16 @@ class Monitor:
                 partial[name] = faults.lost, self._counts[id_].total()
         self._report_down(sorted(down), "")
         self._report_down(sorted(flapping), "repeatedly")
-        self._cluster.alarms.update(LOST_BACKENDS, _lost_alarm(partial) if partial else None)
+        self._alarms.update(LOST_BACKENDS, _lost_alarm(partial) if partial else None)
 
     def _report_down(self, names: Sequence[str], how: str) -> None:
         if not names:
-            self._cluster.alarms.clear(NO_BACKENDS, how)
+            self._alarms.clear(NO_BACKENDS, how)
             return
         noun, verb = ("services", "have") if names[1:] else ("service", "has")
         summary = " ".join(filter(None, (noun, text_first(names, NAMED_MAX), how, verb, "no ready backend")))
         remedy = shell.meshctl("service", "inspect", names[0])
-        self._cluster.alarms.report(NO_BACKENDS(summary, "see why", remedy=remedy, subject=how), event=False)
+        self._alarms.report(NO_BACKENDS(summary, "see why", remedy=remedy, subject=how), event=False)
 
     def backends(self) -> dict[tuple[str, str, str], int]:
         """Return the backend counts by network, service and state. Zeros are omitted except for "ready"."""
@@ -148,7 +153,7 @@ class Monitor:
         service = change.body or change.former
         if not isinstance(service, Service) or change.body == change.former:
             return
-        events, fields = self._cluster.events, self._fields(change.key.id, service)
+        events, fields = self._events, self._fields(change.key.id, service)
         if change.body is None:
             events.publish("service-removed", **fields)
         else:
@@ -160,11 +165,11 @@ class Monitor:
         if isinstance(before, Endpoint) and isinstance(after, Endpoint):
             state, reason = readiness.overall(after)
             if state != readiness.overall(before).state:
-                fields = endpoint_fields(self._cluster, change.key.id, after)
-                self._cluster.events.publish("endpoint-readiness", **fields, state=state, reason=reason)
+                fields = endpoint_fields(self._tables, change.key.id, after)
+                self._events.publish("endpoint-readiness", **fields, state=state, reason=reason)
 
     def _names(self, service: Service) -> tuple[str, str]:
-        return self._cluster.networks.shown(service.network) or text_id(service.network), service.name
+        return self._tables.networks.shown(service.network) or text_id(service.network), service.name
 
     def _fields(self, id_: ServiceId, service: Service) -> dict[str, object]:
         network, name = self._names(service)

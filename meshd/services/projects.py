@@ -11,7 +11,8 @@ import trio
 
 from meshd.alarms import Alarm, AlarmKind
 from meshd.model import Endpoint, NetworkId, text_first
-from meshd.runtime.cluster import Cluster
+from meshd.runtime.alarms import Alarms
+from meshd.runtime.tables import Tables
 from meshd.services.labelspec import LABEL
 from meshd.services.table import ServiceId, ServiceTable, service_id
 from meshd.state import compose
@@ -35,8 +36,10 @@ class _Claim(NamedTuple):
 class Projects:
     """Finds the names that lead to containers of more than one Compose project."""
 
-    def __init__(self, cluster: Cluster, table: ServiceTable) -> None:
-        self._cluster, self._table = cluster, table
+    def __init__(self, tables: Tables, alarms: Alarms, table: ServiceTable) -> None:
+        self._tables = tables
+        self._alarms = alarms
+        self._table = table
         # Names are keyed by the id that a service of that name has or would have.
         self._claims: dict[ServiceId, Counter[_Claim]] = {}
         self._due: set[ServiceId] = set()
@@ -65,9 +68,9 @@ class Projects:
                 and len(projects := {each.project for each in claims}) > 1
             ):
                 network, name, *_ = claims[0]
-                self._shared[id_] = f"{self._cluster.networks.shown(network)}/{name}", sorted(projects)
+                self._shared[id_] = f"{self._tables.networks.shown(network)}/{name}", sorted(projects)
             await trio.lowlevel.checkpoint()
-        self._cluster.alarms.update(SHARED_NAME, self._alarm() if self._shared else None)
+        self._alarms.update(SHARED_NAME, self._alarm() if self._shared else None)
 
     def _claimants(self, id_: ServiceId) -> list[_Claim]:
         service = self._table.get(id_)

@@ -9,8 +9,8 @@ from meshd.errors import NotFound
 from meshd.http.route import Call, Made, Query, Route
 from meshd.model import text_id, text_ip
 from meshd.networks import networks
-from meshd.runtime.cluster import Cluster
 from meshd.runtime.clusterlock import ClusterLock
+from meshd.runtime.tables import Tables
 from meshd.services import labelspec, manage
 from meshd.services.context import ServiceContext
 from meshd.services.declarations import Declarations
@@ -66,7 +66,7 @@ class ServiceRemoved(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 def show(
-    cluster: Cluster, service_table: ServiceTable, id_: ServiceId, warnings: Sequence[str] = ()
+    tables: Tables, service_table: ServiceTable, id_: ServiceId, warnings: Sequence[str] = ()
 ) -> ServiceShape:
     """Describe a service. Raises NotFound."""
     if id_ not in service_table:
@@ -76,7 +76,7 @@ def show(
         BackendShape(
             endpoint=backend.endpoint.name,
             id=text_id(backend.id),
-            host=cluster.host_name(backend.endpoint.host),
+            host=tables.host_name(backend.endpoint.host),
             ips=[*map(text_ip, backend.endpoint.ips)],
             state=backend.state,
             reason=backend.reason,
@@ -87,7 +87,7 @@ def show(
     return ServiceShape(
         name=service.name,
         id=text_id(id_),
-        network=cluster.networks[service.network].name,
+        network=tables.networks[service.network].name,
         ips=[*map(text_ip, service.ips)],
         ports=[*service.ports],
         published=[*service.published],
@@ -104,14 +104,14 @@ def show(
     )
 
 
-async def _list_services(cluster: Cluster, service_table: ServiceTable, call: Call) -> list[ServiceShape]:
+async def _list_services(tables: Tables, service_table: ServiceTable, call: Call) -> list[ServiceShape]:
     """List the services."""
     name = call.request.query.get("network")
-    ids = list(service_table if name is None else service_table.on(networks.of_endpoints(cluster, name)))
+    ids = list(service_table if name is None else service_table.on(networks.of_endpoints(tables, name)))
     found = []
     for number, id_ in enumerate(ids, 1):
         if id_ in service_table:
-            found.append(show(cluster, service_table, id_))
+            found.append(show(tables, service_table, id_))
         if number % SHOWN_AT_ONCE == 0:
             await trio.lowlevel.checkpoint()
     return sorted(found, key=lambda service: (service.network, service.name))
@@ -128,9 +128,9 @@ async def _create_service(
     return Made(show(ctx.cluster, ctx.service_table, outcome.id, outcome.warnings), outcome.changed)
 
 
-async def _get_service(cluster: Cluster, service_table: ServiceTable, call: Call) -> ServiceShape:
+async def _get_service(tables: Tables, service_table: ServiceTable, call: Call) -> ServiceShape:
     """Get a service by NAME, NETWORK/NAME or id."""
-    return show(cluster, service_table, manage.find(cluster, service_table, call.path_value))
+    return show(tables, service_table, manage.find(tables, service_table, call.path_value))
 
 
 async def _update_service(ctx: ServiceContext, call: Call, body: ServiceUpdate) -> ServiceShape:

@@ -1,5 +1,6 @@
 """Builds the real Cluster for tests. No other test code calls its constructor."""
 
+import time
 from pathlib import Path
 from random import Random
 from types import SimpleNamespace
@@ -9,7 +10,9 @@ from meshd.config import Settings
 from meshd.hosts.seeds import Seeds
 from meshd.model import Address
 from meshd.node import Node, Trust
+from meshd.runtime.clock import Clock
 from meshd.runtime.cluster import Cluster, Drivers
+from meshd.runtime.events import EventBus
 from meshd.wire.keys import Keyring, RingKey
 from tests.support.transport import Unplugged
 
@@ -19,7 +22,8 @@ RING = Keyring((RingKey(0x3F2A, b"r" * 32),))
 
 def build_cluster(
     *, me, facts, store, disk, kernel, reconciler, now, entropy, secret, key,
-    cls=Cluster, keyring=RING, boot_id=BOOT, mark="63636363", incarnation=1,
+    cls=Cluster, keyring=RING, boot_id=BOOT, mark="63636363", incarnation=1, wall_ms=Clock.wall_ms,
+    event_time=time.time,
 ):  # fmt: skip
     """Return a Cluster with its features and a real Node, connected as in ``startup.connect``.
 
@@ -38,7 +42,8 @@ def build_cluster(
 
     cluster = cls(
         me=me, settings=Settings(), source=Path("/nonexistent/meshd.toml"), store=store, disk=disk,
-        entropy=entropy, boot_id=boot_id, mark=mark, secret=secret, operator=b"", kernel=kernel,
+        clock=Clock(now, wall_ms), events=EventBus(event_time), entropy=entropy,
+        boot_id=boot_id, mark=mark, secret=secret, operator=b"", kernel=kernel,
         bound=Address.unpack(facts.address, facts.port), connect=connect,
     )  # fmt: skip
     return with_features(startup.assemble(cluster, Seeds([])))

@@ -59,7 +59,7 @@ class Host(Server):
 
     async def run(self, cluster, name, network="blue", **more):
         request = AttachRequest(
-            network, Netns(cluster.next_seq(), "b", pid=len(self.log) + 1), name=name, **more
+            network, Netns(cluster.writer.next_seq(), "b", pid=len(self.log) + 1), name=name, **more
         )
         made = await attach(cluster, request)
         ips = tuple(map(text_ip, made.endpoint.ips))
@@ -69,7 +69,7 @@ class Host(Server):
     @contextlib.asynccontextmanager
     async def up(self):
         async with self.started() as cluster, trio.open_nursery() as nursery:
-            cluster.start(nursery)
+            cluster.tasks.start(nursery)
             nursery.start_soon(cluster.disk.run, cluster.store.everything)
             await cluster.features.hosts.own_record.publish(
                 ownaddress.host_facts(cluster, self.place.underlay)
@@ -98,7 +98,7 @@ async def lose_network(host, request=BLUE, *others):
     """Run web on blue, then restore a state from before both."""
     async with host.up() as cluster:
         host.save()
-        await cluster.commit(others)
+        await cluster.writer.commit(others)
         await networks.create_network(cluster, request)
         web = await host.run(cluster, "web", published=("8080:80",))
     host.restore()
@@ -110,7 +110,7 @@ async def lose_endpoint(host, *others):
     async with host.up() as cluster:
         await networks.create_network(cluster, BLUE)
         host.save()
-        await cluster.commit(others)
+        await cluster.writer.commit(others)
         web = await host.run(cluster, "web")
     host.restore()
     return web
@@ -134,7 +134,7 @@ async def lose_all(one, *others, networks_too=False):
             await networks.create_network(cluster, request)
         if not networks_too:
             one.save()
-        await cluster.commit(others)
+        await cluster.writer.commit(others)
         made = await run_on_both(one, cluster)
     one.restore()
     return made

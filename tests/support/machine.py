@@ -106,7 +106,7 @@ class Machine(FakeKernel):
                 self,
                 events,
                 cluster.view,
-                deletions_allowed=lambda: cluster.node.in_sync(cluster.now()),
+                deletions_allowed=lambda: cluster.node.in_sync(cluster.clock.now()),
                 tunnels=NoTunnels(),
                 report=reporting(),
             )
@@ -119,7 +119,7 @@ class Machine(FakeKernel):
         cluster.features.hosts.ring_file = RingFile(str(self.state_dir), cluster.node.sealer.keyring)
         try:
             async with trio.open_nursery() as nursery:
-                cluster.start(nursery)
+                cluster.tasks.start(nursery)
                 nursery.start_soon(writer.run, store.everything)
                 await cluster.features.hosts.own_record.publish(
                     HostFacts("h", bytes((192, 0, 2, 1)), 4789, 1500)

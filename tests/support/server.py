@@ -98,7 +98,7 @@ class Server(Machine):
     @contextlib.asynccontextmanager
     async def reconciling(self):
         async with self.started() as cluster, trio.open_nursery() as nursery:
-            cluster.start(nursery)
+            cluster.tasks.start(nursery)
             nursery.start_soon(cluster.disk.run, cluster.store.everything)
             await cluster.features.hosts.own_record.publish(
                 ownaddress.host_facts(cluster, self.place.underlay)

@@ -36,7 +36,7 @@ async def cluster(tmp_path, nursery, autojump_clock):
     )  # fmt: skip
     made.features.hosts.ring_file = RingFile(str(tmp_path), made.node.sealer.keyring)
     made.journal = journal
-    made.start(nursery)
+    made.tasks.start(nursery)
     nursery.start_soon(disk.run, store.everything)
     await made.features.hosts.own_record.publish(FACTS)
     yield made

@@ -60,7 +60,7 @@ class InstantAsks(GrantRequests):
             raise silent
         if answer.refusal:
             raise refused(answer.refusal)
-        await self.of.commit(answer.grants)
+        await self.of.writer.commit(answer.grants)
         return list(answer.grants)
 
     async def confirmed(self, grants):
@@ -111,7 +111,7 @@ class InstantStreams:
         other = self.of.world.named(host)
         if host in self.silent or not self.of.world.reaches(self.of, other):
             raise ConnectionRefusedError
-        return await queries.answer(other, query.name, query.body)
+        return await queries.answer(other.peers, query.name, query.body)
 
     def sync(self, host, address):
         """Give this host the records of another one."""
@@ -121,7 +121,7 @@ class InstantStreams:
         for item in [*other.store.everything()] if ok else ():
             if item.kind < FIRST_LOCAL_KIND and item.kind != Kind.MEMBER:
                 self.of.take(item)
-        node.sync_ended(host, ok, self.of.now())
+        node.sync_ended(host, ok, self.of.clock.now())
         return ok
 
     async def exchange(self, host, address):

@@ -24,9 +24,7 @@ from meshd.endpoints.request import check
 from meshd.errors import Unavailable
 from meshd.hosts.ringkeys import RingFile
 from meshd.model import FIRST_LOCAL_KIND, Address, HostFacts, Item, Kind, MemberFacts, Rank, Version
-from meshd.runtime.alarms import Alarms
 from meshd.runtime.cluster import Cluster
-from meshd.runtime.events import EventBus
 from meshd.state.capabilities import SUPPORTED
 from meshd.state.store import Store
 from meshd.swim.members import State
@@ -108,17 +106,19 @@ def _fakes(replaced):
 class Host(Cluster):
     """A Cluster with handles on its surroundings. Do not replace any of Cluster's logic here."""
 
-    def wall_ms(self):
-        return 1_700_000_000_000 + int(self.world.time * 1000)
+    def deliver_commits(self):
+        """Make each commit deliver its records to the connected hosts, as gossip would."""
+        commit = self.writer.commit
 
-    async def commit(self, items, forget=()):
-        """Commit, then deliver the records to the connected hosts, as gossip would."""
-        await super().commit(items, forget)
-        await self.world.committed(self, items)
+        async def commit_and_deliver(items, forget=()):
+            await commit(items, forget)
+            await self.world.committed(self, items)
+
+        self.writer.commit = commit_and_deliver
 
     def take(self, item):
         """Merge a record without writing it to disk or passing it on."""
-        self.node.merge(item, None, self.now(), flood=False)
+        self.node.merge(item, None, self.clock.now(), flood=False)
         self.gossip.pump()
 
     def sees(self, other, rank):
@@ -214,19 +214,19 @@ class World:
         with _fakes(self.fakes):
             host = build_cluster(
                 cls=Host, me=member.id, facts=member.body, key=member.id * 2, secret=SECRET, store=store,
-                disk=disk, kernel=None, reconciler=FakeReconciler, now=lambda: self.time, entropy=entropy,
+                disk=disk, kernel=FakeKernel(set()), reconciler=FakeReconciler, now=lambda: self.time,
+                entropy=entropy, wall_ms=lambda: 1_700_000_000_000 + int(self.time * 1000), event_time=lambda: 1234.5,
             )  # fmt: skip
         host.world, host.name, host.disk = self, name, disk
-        host.kernel = FakeKernel(host.reconciler.being_made)
+        host.reconciler.being_made = host.kernel.being_made
+        host.deliver_commits()
         host.wireguard, host.tunnel_key = SimpleNamespace(kind=lambda name: "kernel"), b"w" * 32
         host.asks, host.reach = host.features.networks.grant_requests, host.features.endpoints.propagation
-        host.streams = InstantStreams(host)
+        host.peers.streams = InstantStreams(host)
         host.asked, host.drop_answers = [], False
-        host.events = EventBus(lambda: 1234.5)
-        host.alarms = Alarms(host.events.publish)
         host.features.hosts.own_record.facts, host.ready = record.body, True
         host.node.take_events()
-        host.start(self)
+        host.tasks.start(self)
         return host
 
     def start_soon(self, job, *args):

@@ -199,7 +199,7 @@ async def test_a_start_recovers_then_serves_then_adopts_the_kernel_and_only_then
             FORWARDING,
             ["api.sock", "cni.sock"],
         )
-        cluster.spawn(cluster.features.hosts.own_record.drain, True)
+        cluster.tasks.spawn(cluster.features.hosts.own_record.drain, True)
         await trio.testing.wait_all_tasks_blocked()
         assert cluster.draining, "features may start tasks"
         args = process.steps.args

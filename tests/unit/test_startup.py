@@ -313,15 +313,15 @@ async def test_hosts_answer_each_others_queries_unless_one_is_expelled_or_anothe
     other = Server(tmp_path_factory.mktemp("host"))
     other.address = THERE
     async with server.started() as here, other.started() as there, trio.open_nursery() as nursery:
-        nursery.start_soon(there.streams.serve)
+        nursery.start_soon(there.peers.streams.serve)
         question = Address(THERE, gossip_port()), Query("weather", b"")
-        (reply,) = await here.streams.query(there.me, *question)
+        (reply,) = await here.peers.streams.query(there.me, *question)
         assert "does not support the query 'weather'" in reply.error
         with pytest.raises(FAILURES):
-            await here.streams.query(PEER, *question)
+            await here.peers.streams.query(PEER, *question)
         there.node.authority.expelled[here.me] = Forgotten("h", "p")
         with pytest.raises(FAILURES):
-            await here.streams.query(there.me, *question)
+            await here.peers.streams.query(there.me, *question)
         nursery.cancel_scope.cancel()
 
 

@@ -56,7 +56,7 @@ class _Run:
         self._cluster, self._targets = cluster, targets
         # Each network's services after the changes that have been made so far.
         self._services: dict[NetworkId, Mapping[str, Settings]] = {}
-        self._began_ms = cluster.wall_ms()
+        self._began_ms = cluster.clock.wall_ms()
         self.rollout = Rollout(cluster)
         self.warnings: list[str] = []
 

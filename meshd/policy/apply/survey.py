@@ -90,7 +90,7 @@ async def make_plan(apply_ctx: ApplyContext, document: Document, *, prune: bool)
     plan.check_published(document, targets.values())
     hosts = host_addresses(cluster.hosts.values())
     checked = await trio.to_thread.run_sync(
-        checks.check, document, targets, scenes.resolvers(cluster, apply_ctx.policy_ctx.resolver), hosts
+        checks.check, document, targets, scenes.resolvers(apply_ctx.policy_ctx.resolver), hosts
     )
     await _check_hosts(cluster, apply_ctx.policy_ctx.service_table, document, targets)
     return Plan(
@@ -131,19 +131,19 @@ async def _future(cluster: Cluster, section: Section, claims: Claims) -> Present
 
     The network is added to ``claims``, so that networks planned later cannot take its subnets.
     """
-    id_ = networks.fresh_id(cluster)
+    id_ = networks.fresh_id(cluster, cluster.entropy)
     claims[id_] = network = await networks.planned(cluster, section.request, id_, claims)
     return Present(id_, network)
 
 
-def _claim_added(cluster: Cluster, target: Target, claims: Claims) -> None:
+def _claim_added(tables: Tables, target: Target, claims: Claims) -> None:
     """Validate the subnets to be added to an existing network, and reserve them in ``claims``."""
     id_ = target.present.id
     for each in target.updates:
         if prefixes := parse_subnets(each.add_subnets, "subnet"):
             if claims[id_].driver != "bridge":
-                update.reachable_opener(cluster, networks.by_id(cluster, id_))
-            check_addable(claims[id_], prefixes, claims, cluster.hosts, cluster.me)
+                update.reachable_opener(tables, networks.by_id(tables, id_))
+            check_addable(claims[id_], prefixes, claims, tables.hosts, tables.me)
             opened = plan_opening(id_, claims[id_], prefixes, each.gateways)
             claims[id_] = msgspec.structs.replace(claims[id_], subnets=claims[id_].subnets + opened)
 

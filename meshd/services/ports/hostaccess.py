@@ -73,7 +73,7 @@ class HostAccess:
     def endpoint_changed(self) -> None:
         """Mark a new network's packets without waiting for the next check."""
         if self._needed and self._wanted() != self._marks:
-            self._cluster.background(self._update)
+            self._cluster.tasks.background(self._update)
 
     async def check(self) -> None:
         """Follow changes to the other firewalls, and restore the routing rules. Raises KernelError."""

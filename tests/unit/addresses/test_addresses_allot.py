@@ -99,7 +99,7 @@ async def test_without_a_whole_index_the_first_split_one_in_the_range_is_taken_w
     for letter, ip in ((b"a", "fd00:1::11"), (b"b", "fd00:1::13")):
         await take(recipient(two, letter), *packed(ip))
     one.usage.reserve(SINGLES, place_of(*packed("fd00:1::11")), b"a" * 16)
-    one.usage.rest(SINGLES, place_of(*packed("10.1.0.18")), one.now())
+    one.usage.rest(SINGLES, place_of(*packed("10.1.0.18")), one.clock.now())
     ips = packed("10.1.0.20", "fd00:1::14")
     assert await allot(recipient(one)) == Allotted(20, ips, (20, 20))
     assert {*one.usage.places(b"e" * 16)} == {(NET, 20), *((SINGLES, place_of(ip)) for ip in ips)}
@@ -130,7 +130,7 @@ async def test_of_a_range_without_indices_sixteen_addresses_are_tried_that_are_n
     within = ip_network("fd00:1::a:0/112")
     places = [place_of(within[number].packed) for number in range(19)]
     two.usage.reserve(SINGLES, places[1], b"a" * 16)
-    two.usage.rest(SINGLES, places[2], two.now())
+    two.usage.rest(SINGLES, places[2], two.clock.now())
     one.disk.full = True
     with pytest.raises(Unavailable, match=f"no free address in {within}: .* the disk is full"):
         await allot_within(recipient(two), within)
@@ -151,7 +151,7 @@ async def test_a_single_address_that_another_attach_takes_meanwhile_is_passed_ov
     one, two = blue(2, V4, V6, ip_range=("10.1.0.16/31",))
     split_up(one, 16, 17)
     one.world.heal()
-    after(one, "commit", lambda: two.usage.reserve(SINGLES, place_of(*packed(taken)), b"a" * 16))
+    after(one.writer, "commit", lambda: two.usage.reserve(SINGLES, place_of(*packed(taken)), b"a" * 16))
     to = recipient(two)
     found = await (allot_within(to, ip_network(within)) if within else allot(to))
     assert found.ips[:1] == packed(given)

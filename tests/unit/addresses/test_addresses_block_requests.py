@@ -27,15 +27,17 @@ def hosts():
     found = blue(4, successors=2, fakes={"GrantRequests": GrantRequests, "Confirmations": Confirmations})
     for host in found:
         host.world.gossip = False
-        host.said, host.now = [], trio.current_time
-        host.send = lambda to, messages, host=host: host.said.append((host.host_name(to), list(messages)))
+        host.said, host.clock.now = [], trio.current_time
+        host.peers.send = lambda to, messages, host=host: host.said.append(
+            (host.host_name(to), list(messages))
+        )
         host.holds = host.features.addresses.confirmations
     return found
 
 
 def answering(host, *grants, refusal=""):
     """Have each ask of a host answered: by a stranger, under another number, rightly, and once more."""
-    keep = host.send
+    keep = host.peers.send
 
     def send(to, messages):
         keep(to, messages)
@@ -45,7 +47,7 @@ def answering(host, *grants, refusal=""):
         host.asks.answered(to, BlockAnswer(number, grants, refusal))
         host.asks.answered(to, BlockAnswer(number, (), "once more"))
 
-    host.send = send
+    host.peers.send = send
 
 
 @pytest.mark.parametrize(("wanted", "exact", "start"), [(None, False, 64), (9, True, 9), (0, True, 0)])
@@ -107,7 +109,7 @@ async def test_before_an_answer_go_the_last_two_namings_and_of_one_address_the_n
         )
         for n in (2, 3, 1)
     ]
-    await one.commit(ended)
+    await one.writer.commit(ended)
     namings = []
     for letter in (b"x", b"y", b"z"):
         _, first = one.grants.block_of(NET, 0)
@@ -174,10 +176,10 @@ async def test_a_confirmer_vouches_only_for_what_holds_before_and_after_the_disk
         if meanwhile == "given twice":
             three.take(grant_item(Grant(NET, 8, 4, four.me, one.me, grant.body.parent)))
 
-    three.on_disk = on_disk
+    three.writer.on_disk = on_disk
     if meanwhile == "doubt ends":
         three.alarms.report(ROLLED_BACK("state lost"))
-    await answers.vouch(three, two.me, Hold((grant.id,)))
+    await answers.vouch(three, three.writer, three.peers, three.alarms, two.me, Hold((grant.id,)))
     assert three.said == ([("host2", [Held((grant.id,))])] if meanwhile == "nothing" else [])
 
 
@@ -273,11 +275,11 @@ async def test_a_confirmer_vouches_for_all_that_it_knows_with_the_namings_of_eac
     for network in (b"a" * 16, b"b" * 16):
         first = grant_item(Grant(network, 0, 256, one.me, one.me, NO_PARENT))
         naming = grant_item(Grant(network, 0, 1, one.me, one.me, first.id, (three.me,)))
-        await three.commit([first, naming])
+        await three.writer.commit([first, naming])
         keys.append(first.id)
         namings.add(naming.id)
-    three.on_disk = trio.lowlevel.checkpoint
-    await answers.vouch(three, two.me, Hold((b"?" * 16, *keys)))
+    three.writer.on_disk = trio.lowlevel.checkpoint
+    await answers.vouch(three, three.writer, three.peers, three.alarms, two.me, Hold((b"?" * 16, *keys)))
     ((_, (*along, word)),) = three.said
     assert ({news.items[0].id for news in along}, word) == (namings, Held(tuple(keys)))
 
@@ -287,7 +289,7 @@ async def test_a_single_address_goes_with_the_tombstone_of_who_had_it():
     found = await attach(one, AttachRequest("blue", Netns(7), ips=("10.1.0.9", "fd00:1::a:1")))
     await detach(one.features.endpoints.ctx, found.id)
     ended, said = one.store.get(Kind.ENDPOINT, found.id), []
-    one.send = lambda to, messages: said.extend(messages)
+    one.peers.send = lambda to, messages: said.extend(messages)
     network, place = filed(NET, ended.body.index)
     await answers.answer(one.features.addresses.ctx, two.me, BlockAsk(7, network, 1, exact=True, start=place))
     assert (said[0], len(said[-1].grants)) == (News((ended,)), 2)

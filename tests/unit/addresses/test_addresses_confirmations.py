@@ -108,14 +108,14 @@ TWICE = Grant(NET, 10, 4, PEER, OTHER, grant_id(GENESIS))
 def said(cluster):
     """What the cluster sends."""
     heard = []
-    cluster.send = lambda to, messages: heard.append((to, list(messages)))
+    cluster.peers.send = lambda to, messages: heard.append((to, list(messages)))
     cluster.alive = lambda: [ME, OTHER, PEER]
     return heard
 
 
 def told(cluster, *grants):
     for grant in grants:
-        cluster.node.take_fetched(grant_item(grant), OTHER, cluster.now())
+        cluster.node.take_fetched(grant_item(grant), OTHER, cluster.clock.now())
         cluster.gossip.pump()
 
 
@@ -175,7 +175,7 @@ async def test_who_waits_for_two_grants_goes_on_once_both_are_confirmed(
 
     nursery.start_soon(cluster.features.addresses.confirmations.run, cluster)
     told(cluster, GENESIS, *grants)
-    monkeypatch.setattr(cluster, "commit", written)
+    monkeypatch.setattr(cluster.writer, "commit", written)
     nursery.start_soon(speak)
     assert await cluster.features.addresses.confirmations.settled(cluster, keys) == set()
     assert all(map(cluster.grants.valid, keys))
@@ -193,7 +193,7 @@ async def test_a_confirmer_s_word_that_comes_while_the_disk_writes_is_not_waited
 
     nursery.start_soon(cluster.features.addresses.confirmations.run, cluster)
     told(cluster, GENESIS, first, second)
-    monkeypatch.setattr(cluster, "commit", slowly)
+    monkeypatch.setattr(cluster.writer, "commit", slowly)
     cluster.on_event(Received(PEER, Held((grant_id(first),))))
     await writing.wait()
     cluster.on_event(Received(PEER, Held((grant_id(second),))))
@@ -232,7 +232,7 @@ async def test_with_an_address_goes_who_had_it_last(cluster, said, monkeypatch):
         Item(Kind.ENDPOINT, bytes([n]) * 16, Version(9, 1, ME), Released(NET, n), dead=True, origin=ME, seq=n)
         for n in (10, 11)
     ]
-    await cluster.commit(ended)
+    await cluster.writer.commit(ended)
     answer = BlockAnswer(7, (grant_item(Grant(NET, 10, 1, PEER, ME, grant_id(MINE))),))
 
     async def give(*_):
@@ -356,7 +356,9 @@ async def test_a_host_that_doubts_its_own_state_is_no_confirmer(cluster, said, a
 
 async def test_space_given_twice_is_an_alarm_that_names_both_holders(cluster):
     network = Network("blue", "overlay", (Subnet("10.1.0.0/28", "10.1.0.1"),))
-    cluster.node.take_fetched(Item(Kind.NETWORK, NET, Version(0, 0, OTHER), network), OTHER, cluster.now())
+    cluster.node.take_fetched(
+        Item(Kind.NETWORK, NET, Version(0, 0, OTHER), network), OTHER, cluster.clock.now()
+    )
     for _ in range(2):
         told(cluster, GENESIS, MINE, TWICE)
     (line,) = [line for line in health(cluster, cluster.features.hosts.mtu_watch) if "10.1.0.10" in line]

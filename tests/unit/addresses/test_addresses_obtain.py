@@ -88,7 +88,7 @@ async def test_an_address_that_rests_goes_to_another_host_only_if_that_one_asks_
     mine = [index for index in range(2, 255) if owner.grants.owner_of(network.id, index) == owner.me]
     await attach(asker, AttachRequest("blue", Netns(7, BOOT)))  # it uses what it was given before
     for index in mine:
-        owner.usage.rest(network.id, index, owner.now())
+        owner.usage.rest(network.id, index, owner.clock.now())
     with pytest.raises(Unavailable):
         await space.transfer(
             owner.features.addresses.ctx, asker.me, BlockAsk(1, network.id, 1, exact=False, start=mine[0])
@@ -289,5 +289,5 @@ async def test_an_owner_that_is_not_known_as_a_member_yet_is_asked_for_an_addres
 async def test_an_address_of_a_range_that_another_attach_takes_meanwhile_is_passed_over():
     one, two = blue(2)
     drawing(two, 0, 1)
-    after(one, "commit", lambda: use(two, 16))
+    after(one.writer, "commit", lambda: use(two, 16))
     assert await reserve_within(recipient(two), ip_network("10.1.0.16/29")) == 17

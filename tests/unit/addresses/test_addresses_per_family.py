@@ -198,7 +198,9 @@ async def test_the_successor_of_a_forgotten_creator_hands_on_single_addresses():
     world = World(3, GrantRequests=Asks)
     await blue(world.hosts[0])
     go(world, world.hosts[0], Rank.FAILED)
-    await forget(world.hosts[1], ForgetRequest("host1", fenced=True))
+    await forget(
+        world.hosts[1], world.hosts[1].writer, world.hosts[1].clock, ForgetRequest("host1", fenced=True)
+    )
     for host in world.hosts[1:]:
         await take_over(host)
     for number, host in enumerate(world.hosts[1:], 16):
@@ -306,8 +308,17 @@ class Trial:
             bytes(6),
             "eth0",
         )
-        await host.commit(
-            [Item(Kind.ENDPOINT, id_, Version(1, 0, host.me), body, origin=host.me, seq=host.next_seq())]
+        await host.writer.commit(
+            [
+                Item(
+                    Kind.ENDPOINT,
+                    id_,
+                    Version(1, 0, host.me),
+                    body,
+                    origin=host.me,
+                    seq=host.writer.next_seq(),
+                )
+            ]
         )
         return id_, body.ips
 
@@ -325,7 +336,7 @@ class Trial:
         host.usage = EarlierUsage() if earlier else Usage()
         for item in host.store.everything():
             host.grants.add(item)
-            host.usage.observe(item, host.now())
+            host.usage.observe(item, host.clock.now())
         for key in confirmed:
             host.grants.confirm(key)
 
@@ -342,7 +353,7 @@ class Trial:
                     other.take(item)
         for host in hosts:
             for id_ in [id_ for id_, each in host.endpoints.items() if each.host in host.forgotten]:
-                host.usage.forget(id_, host.now())  # void, as what is below a floor is
+                host.usage.forget(id_, host.clock.now())  # void, as what is below a floor is
                 host.endpoints.pop(id_, None)
 
     async def lose(self, host):
@@ -350,7 +361,7 @@ class Trial:
         go(self.world, host, Rank.FAILED)
         self.live = {id_: found for id_, found in self.live.items() if found[0] is not host}
         side = self.side(self.rng.choice(self.up))
-        await forget(side[0], ForgetRequest(host.name, fenced=True))
+        await forget(side[0], side[0].writer, side[0].clock, ForgetRequest(host.name, fenced=True))
         self.heal(side)
         for _ in range(2):
             for other in side:

@@ -19,7 +19,7 @@ from tests.unit.addresses.owners import NET, SECOND, V4, V6, asked, at_once, blu
 def fetched(call, host, *args):
     """Return the networks for which a call starts to fetch."""
     started = []
-    host.background = lambda _job, _host, _requests, network: started.append(network)
+    host.tasks.background = lambda _job, _host, _requests, network: started.append(network)
     call(host, *args)
     return started
 

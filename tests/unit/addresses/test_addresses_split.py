@@ -100,7 +100,7 @@ async def test_an_index_that_was_given_twice_is_not_split():
 async def test_an_address_is_not_used_where_the_owner_answers_and_has_not_split_its_index():
     one, two = blue(2, V4, V6)
     found = await half_used(two)
-    two.usage.forget(found.id, two.now())
+    two.usage.forget(found.id, two.clock.now())
     with pytest.raises(Unavailable, match="cannot be allocated separately"):
         await take(recipient(one), SIX)
 
@@ -136,8 +136,8 @@ async def test_only_who_asks_for_just_that_index_has_it_split():
 
 async def test_a_split_counts_at_once_and_is_told_when_it_is_on_disk(nursery):
     (one,) = blue(1, V4, V6)
-    await write_root(one, NET)
-    commit, written, told = one.commit, trio.Event(), []
+    await write_root(one, one.writer, NET)
+    commit, written, told = one.writer.commit, trio.Event(), []
 
     async def slowly(items):
         await written.wait()
@@ -146,7 +146,7 @@ async def test_a_split_counts_at_once_and_is_told_when_it_is_on_disk(nursery):
     async def answer():
         told.append(await split_for(one.features.addresses.ctx, NET, 9))
 
-    one.commit = slowly
+    one.writer.commit = slowly
     nursery.start_soon(take, recipient(one), SIX)
     await wait_all_tasks_blocked()
     nursery.start_soon(answer)
@@ -175,7 +175,7 @@ async def test_no_single_address_is_given_before_the_creator_is_known():
         await take(recipient(one), FAR)
     assert caught.value.hint == "retry once this host has synced with the other hosts"
     with pytest.raises(Unavailable, match="which host created the network"):
-        await write_root(one, NET)
+        await write_root(one, one.writer, NET)
 
 
 async def test_a_creator_that_is_away_is_named_and_not_asked():

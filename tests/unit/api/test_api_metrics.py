@@ -32,7 +32,7 @@ def test_every_figure_is_there_under_its_name():
     here.gossip.sent, here.gossip.received, here.features.events.event_log.repairs["fdb"] = 7, 8, 6
     here.node.counters.update({"refused tag": 3, "Ping": 5, "syncs": 2, "repairs": 4})
     for lag_s in (0.25, 0.0015):
-        here.lag.note(here.now(), lag_s)
+        here.lag.note(here.clock.now(), lag_s)
     families, samples = page(here)
     assert samples == samples | {
         ("meshd_members", "alive"): 2, ("meshd_members", "failed"): 1, ("meshd_members", "left"): 0,
@@ -82,7 +82,7 @@ async def test_each_figure_comes_from_its_own_source():
 @pytest.mark.parametrize(("hosts", "ago_s"), [(1, 100), (2, -1)])
 def test_a_host_that_is_alone_or_has_just_agreed_does_not_disagree(hosts, ago_s):
     here = World(hosts).hosts[0]
-    here.node.agreed_at = here.now() - ago_s
+    here.node.agreed_at = here.clock.now() - ago_s
     assert page(here)[1]["meshd_disagreement_seconds",] == 0
 
 

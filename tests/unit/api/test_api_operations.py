@@ -33,7 +33,7 @@ async def site():
     """web on host1, which is asked, and db on host2. host3 does not answer."""
     site = Site(3)
     one, two, three = site.world.hosts
-    one.streams.silent = {three.me}
+    one.peers.streams.silent = {three.me}
     await site.ask("POST", "/v1/networks", BLUE)
     _, site.web = await site.ask("POST", "/v1/endpoints", WEB)
     site.db = await attach(two, AttachRequest("blue", Netns(7, BOOT), name="db"))

@@ -32,7 +32,7 @@ def test_a_host_that_drains_is_shown_as_such_and_one_that_said_nothing_of_itself
     one, two, three = World(3).hosts
     one.hosts[two.me] = msgspec.structs.replace(one.hosts[two.me], draining=True)
     del one.hosts[three.me]
-    assert [(member.name, member.draining) for member in host_views.members(one)] == [
+    assert [(member.name, member.draining) for member in host_views.members(one, one.node, one.clock)] == [
         ("host1", False),
         ("host2", True),
         ("host3", False),
@@ -84,14 +84,14 @@ def shown(value):
 def test_members_are_shown_by_name_with_what_was_measured():
     one, two, three, four = World(4).hosts
     ranked(one, two, Rank.LEFT)
-    one.members[two.me].last_seen = one.now() - 60
+    one.members[two.me].last_seen = one.clock.now() - 60
     member = one.members[three.me]
-    member.last_seen, member.unanswered_since = one.now() + 1, 5.0
-    one.members[four.me].restart_incarnation, one.members[four.me].restart_until = 1, one.now() + 1
+    member.last_seen, member.unanswered_since = one.clock.now() + 1, 5.0
+    one.members[four.me].restart_incarnation, one.members[four.me].restart_until = 1, one.clock.now() + 1
     one.node.paths[three.me], one.forgotten[four.me] = SimpleNamespace(mtu=1400), None
     assert [
         (m.name, m.last_seen_s, m.path_mtu, m.degraded, m.restarting, m.forgotten, m.gone)
-        for m in host_views.members(one)
+        for m in host_views.members(one, one.node, one.clock)
     ] == [
         ("host1", 0, None, False, False, False, False),
         ("host2", 60, None, False, False, False, False),
@@ -109,7 +109,7 @@ def test_status_counts_each_thing_in_its_own_field():
     one.alarms.report(AlarmKind("disk")("full"))
     one.endpoints[b"e" * 16] = Endpoint(b"n" * 16, others[0].me, "db", 2, (), bytes(6), "eth0")
     for lag_s in (0.25, 0.0015):
-        one.lag.note(one.now(), lag_s)
+        one.lag.note(one.clock.now(), lag_s)
     found = shown(
         status_of(
             one, one.features.hosts.mtu_watch, one.features.hosts.offload, one.features.services.service_table

@@ -62,7 +62,7 @@ async def test_a_bridge_whose_record_was_lost_is_taken_back_with_its_card_and_no
     (bridge_id,) = site.cluster.bridges
     on = msgspec.structs.replace(site.kernel.cards["br0"], mac=ETH_MAC, ports=("tap0", "eth0"))
     site.kernel.cards |= {"br0": on, "tap0": Nic("tap0", index=12, mac=OTHER_MAC, master="br0")}
-    await bridges.forget(site.cluster, bridge_id)
+    await bridges.forget(site.cluster.writer, bridge_id)
     for refused in (
         bridges.remove(site.cluster, "br0"),
         ports.remove(site.cluster, "br0", "eth0"),
@@ -172,9 +172,11 @@ async def test_the_kernel_is_waited_for_and_only_its_refusal_of_that_very_step_c
 
 
 async def test_bridges_and_ports_are_changed_one_at_a_time(site, autojump_clock, monkeypatch):
-    cluster, locked, commit = site.cluster, [], site.cluster.commit
+    cluster, locked, commit = site.cluster, [], site.cluster.writer.commit
     monkeypatch.setattr(
-        cluster, "commit", lambda *said: locked.append(cluster.locks.bridging.locked()) or commit(*said)
+        cluster.writer,
+        "commit",
+        lambda *said: locked.append(cluster.locks.bridging.locked()) or commit(*said),
     )
     await site.bridge("br1")
     await site.add()

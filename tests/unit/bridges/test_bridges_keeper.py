@@ -35,7 +35,10 @@ async def confirmed(site):
 async def test_a_port_that_is_right_is_left_alone(site, autojump_clock):
     keeper = await confirmed(site)
     await keeper.look()
-    assert (site.kernel.moves, await bridgekeep.findings(site.cluster)) == ([], [])
+    assert (
+        site.kernel.moves,
+        await bridgekeep.findings(site.cluster, site.cluster.reconciler, site.cluster.kernel),
+    ) == ([], [])
 
 
 async def test_what_appears_on_a_port_follows(site, autojump_clock):
@@ -64,7 +67,7 @@ async def test_a_card_that_another_bridge_has_is_left_there(site, autojump_clock
     await keeper.look()
     assert site.kernel.moves == []
     assert "moved it to virbr0" in site.cluster.alarms["bridge-port eth0"]
-    (finding,) = await bridgekeep.findings(site.cluster)
+    (finding,) = await bridgekeep.findings(site.cluster, site.cluster.reconciler, site.cluster.kernel)
     assert (finding.object, finding.what) == ("port", "dev eth0 master br0")
     site.kernel.cards["eth0"] = eth0
     await keeper.look()
@@ -171,7 +174,7 @@ async def test_a_second_port_is_put_back_without_a_write_and_that_is_an_event(si
     await site.add("eth1")
     await ports.confirm(site.cluster)
     site.change("eth1", master="")
-    assert await bridgekeep.findings(site.cluster) == [
+    assert await bridgekeep.findings(site.cluster, site.cluster.reconciler, site.cluster.kernel) == [
         Finding("port", "dev eth1 master br0", "eth1 is currently not a port of bridge br0")
     ]
     site.cluster.disk.full = True
@@ -238,7 +241,7 @@ async def test_what_is_removed_while_the_keeper_waits_is_not_put_back(site, remo
         await trio.testing.wait_all_tasks_blocked()
         await bridges.save(site.cluster, id_, replace(bridge, ports=()))
         if removed == "bridge":
-            await bridges.forget(site.cluster, id_)
+            await bridges.forget(site.cluster.writer, id_)
     assert site.kernel.moves == []
 
 
@@ -264,7 +267,10 @@ async def test_the_ports_of_all_bridges_are_looked_at_also_after_one_that_fails(
     await ports.confirm(site.cluster)
     for card in ("eth0", "eth1"):
         site.change(card, master="")
-    assert [each.what for each in await bridgekeep.findings(site.cluster)] == [
+    assert [
+        each.what
+        for each in await bridgekeep.findings(site.cluster, site.cluster.reconciler, site.cluster.kernel)
+    ] == [
         "dev eth0 master br0",
         "dev eth1 master br1",
     ]

@@ -444,7 +444,7 @@ async def test_an_unconfirmed_port_leaves_although_not_all_comes_back_with_it(si
 
 async def test_a_caller_that_goes_leaves_no_move_half_done(site, autojump_clock):
     with trio.CancelScope() as caller:
-        after(site.cluster, "commit", caller.cancel)
+        after(site.cluster.writer, "commit", caller.cancel)
         await site.add()
     assert (site.ports, site.master()) == ([("eth0", True)], "br0")
     with trio.CancelScope() as caller:

@@ -55,7 +55,7 @@ async def test_a_del_for_a_network_that_nobody_knows_finds_only_one_that_has_los
 ):
     await adopted(host, runtime)
     blue = networks.resolve(host, "blue")
-    await host.commit([changed(host, blue, name=recovered.name(blue.id) if name_lost else "red")])
+    await host.writer.commit([changed(host, blue, name=recovered.name(blue.id) if name_lost else "red")])
     runtime.turn = 2
     await runtime.call("DEL", {"network": "blue"})
     assert len(mine(host)) == (0 if name_lost else 1)

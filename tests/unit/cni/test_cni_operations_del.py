@@ -96,15 +96,15 @@ async def test_a_del_ends_the_add_that_a_runtime_gave_up_and_that_is_still_under
 
 
 async def test_a_del_ends_what_an_add_has_on_disk_already(host, runtime):
-    goes_on, commit = trio.Event(), host.commit
+    goes_on, commit = trio.Event(), host.writer.commit
 
     async def slow(items, forget=()):
-        host.commit = commit
+        host.writer.commit = commit
         with trio.CancelScope(shield=True):  # as the real one: once begun it runs to its end
             await goes_on.wait()
             await commit(items, forget)
 
-    host.commit = slow
+    host.writer.commit = slow
     async with trio.open_nursery() as nursery:
         nursery.start_soon(runtime.code, "ADD")
         await trio.testing.wait_all_tasks_blocked()
@@ -253,7 +253,7 @@ async def test_a_queued_request_is_done_once_and_its_file_may_go_meanwhile(host,
     environment = b"CNI_COMMAND=DEL\0CNI_CONTAINERID=c1\0CNI_IFNAME=eth0"
     queued, runtime.cni.log = tmp_path / "cni-del/1-7", CapturingLogger()
     queued.write_bytes(plugin.pack([(b"V", b"1"), (b"E", environment), (b"C", configured())]))
-    after(host, "commit", queued.unlink)
+    after(host.writer, "commit", queued.unlink)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(runtime.cni.catch_up)
         nursery.start_soon(runtime.cni.catch_up)
@@ -264,7 +264,7 @@ async def test_a_queued_request_is_done_once_and_its_file_may_go_meanwhile(host,
 async def test_a_call_that_is_repeated_while_it_runs_is_not_given_up(host, runtime, command, held):
     await runtime.call("ADD")
     runtime.cookie, goes_on = 8, trio.Event()
-    before(host if held == "commit" else host.reconciler, held, goes_on.wait)
+    before(host.writer if held == "commit" else host.reconciler, held, goes_on.wait)
     async with trio.open_nursery() as nursery:
         for _ in range(2):
             nursery.start_soon(runtime.call, command)

@@ -29,7 +29,9 @@ async def test_the_clock_that_is_most_off_is_named_whether_it_is_ahead_or_behind
     monkeypatch, off_s, state, detail
 ):
     here, *others = World(3).hosts
-    clocks = {host.me: round(here.wall_ms() + 1000 * off) for host, off in zip(others, off_s, strict=True)}
+    clocks = {
+        host.me: round(here.clock.wall_ms() + 1000 * off) for host, off in zip(others, off_s, strict=True)
+    }
 
     async def ask(cluster, host, query, request):
         return clocks[host]
@@ -68,7 +70,7 @@ def test_failed_hosts_are_named_in_order_and_the_first_is_to_be_pinged():
 )  # fmt: skip
 def test_a_minute_without_agreement_is_a_warning(hosts, ago_s, line):
     here = World(hosts).hosts[0]
-    here.node.agreed_at = here.now() - ago_s
+    here.node.agreed_at = here.clock.now() - ago_s
     assert doctor.agreement(here) == Finding("agreement", *line)
 
 
@@ -124,7 +126,7 @@ def test_little_room_is_a_warning_and_no_folder_a_failure(disk, monkeypatch, tmp
 @pytest.mark.parametrize(("ms", "state"), [(999, "ok"), (1000, "warn")])
 def test_a_daemon_that_was_a_second_late_is_a_warning(ms, state):
     (here,) = World().hosts
-    here.lag.note(here.now(), ms / 1000)
+    here.lag.note(here.clock.now(), ms / 1000)
     found = doctor.loop(here)
     assert (found.check, found.state, bool(found.remedy)) == ("daemon", state, state == "warn")
     assert found.detail.startswith(f"event loop lag of at most {ms} ms in the last minute")
@@ -141,7 +143,7 @@ def test_a_daemon_that_was_a_second_late_is_a_warning(ms, state):
 )
 async def test_a_host_that_does_not_answer_is_a_fault_of_tcp_and_not_of_the_clock(hosts, silent, clock, tcp):
     here, *others = connected(hosts)
-    here.streams.silent = {host.me for host in others[:silent]}
+    here.peers.streams.silent = {host.me for host in others[:silent]}
     assert await doctor.ask_others(here) == [Finding("clock", "ok", clock), Finding("TCP", *tcp)]
 
 
@@ -155,7 +157,7 @@ async def test_a_host_that_does_not_answer_is_a_fault_of_tcp_and_not_of_the_cloc
 )
 async def test_the_time_that_a_query_takes_is_no_clock_offset(theirs, detail):
     here, there = connected(2)
-    here.wall_ms, there.wall_ms = iter([10_000, 16_000]).__next__, lambda: theirs
+    here.clock.wall_ms, there.clock.wall_ms = iter([10_000, 16_000]).__next__, lambda: theirs
     assert (await doctor.ask_others(here))[0].detail == detail
 
 
@@ -191,7 +193,7 @@ async def test_each_check_has_a_line_and_the_worst_come_first():
 async def test_hosts_examine_themselves_and_one_that_is_silent_has_failed():
     here, two, three = connected(3)
     two.alarms.report(DISK("full"))
-    here.streams.silent = {three.me}
+    here.peers.streams.silent = {three.me}
     *lines, last = await doctor.examine_all(here, [two.me, three.me])
     assert lines == [
         replace(each, host="host2") for each in await doctor.examine(two.features.diagnose.examiner)

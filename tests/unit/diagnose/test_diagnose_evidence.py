@@ -42,7 +42,7 @@ ENDS = (End("web", "10.1.0.2"), End("db", "10.1.0.3"))
 )
 async def test_a_question_that_is_none_is_refused_and_reaches_no_firewall(question):
     (host,) = World().hosts
-    (reply,) = await queries.answer(host, BEGIN.name, msgspec.json.encode(question))
+    (reply,) = await queries.answer(host.peers, BEGIN.name, msgspec.json.encode(question))
     assert reply.error.startswith(("the question is not understood", "its meshd version does not understand"))
 
 
@@ -150,13 +150,13 @@ async def test_packets_between_hosts_are_watched_at_their_receivers_port():
     def between_hosts(asked):
         return {
             name: flow
-            for name, flow in evidence.flows(one, asked).items()
+            for name, flow in evidence.flows(one, one.settings, one.node, asked).items()
             if name.startswith(("gossip", "sealed"))
         }
 
     assert between_hosts(asked) == gossip | sealed
     assert between_hosts(replace(asked, network="")) == gossip
-    assert evidence.flows(one, replace(asked, ends=(asked.ends[0], web))) == {}
+    assert evidence.flows(one, one.settings, one.node, replace(asked, ends=(asked.ends[0], web))) == {}
     for host, facts in both.items():
         one.hosts = {host: facts}
         assert between_hosts(asked) == gossip

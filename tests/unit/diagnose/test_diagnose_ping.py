@@ -47,7 +47,7 @@ async def test_rate_limited_rejections_are_not_taken_for_packet_loss(
     monkeypatch, autojump_clock, answer, lossy
 ):
     here, there = World(2).hosts
-    here.streams.silent, turns = {there.me}, itertools.cycle((answer, "silent"))
+    here.peers.streams.silent, turns = {there.me}, itertools.cycle((answer, "silent"))
 
     async def connect(*_):
         return next(turns)

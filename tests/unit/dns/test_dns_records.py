@@ -75,4 +75,7 @@ async def test_a_record_is_written_once_under_the_id_that_all_versions_give_it_a
         await add(host, RecordRequest(name, "192.0.2.9"))
     await remove(host, "db")
     (left,) = host.store.live(Kind.RECORD)
-    assert (left.id.hex(), left.version) == ("2c8d507cecad8a97007d43e4164728da", (0, host.wall_ms(), host.me))
+    assert (left.id.hex(), left.version) == (
+        "2c8d507cecad8a97007d43e4164728da",
+        (0, host.clock.wall_ms(), host.me),
+    )

@@ -36,7 +36,7 @@ class Engine:
     def __init__(self, cluster):
         self.cluster = cluster
         cluster.kernel.lan = FakeLan(cluster)
-        cluster.background = trio.lowlevel.spawn_system_task
+        cluster.tasks.background = trio.lowlevel.spawn_system_task
         self.log = Log()
         self.api = CnmApi(cluster.features.docker.ctx, Access(OWN, None), log=self.log)
         self.status = 0

@@ -71,22 +71,22 @@ async def test_a_network_that_differs_takes_a_removed_ones_place_only_when_docke
 
 
 async def test_a_network_that_has_the_subnet_stays_when_the_docker_network_is_refused(host):
-    item, commit = await blue(host), host.commit
+    item, commit = await blue(host), host.writer.commit
 
     async def fails_once(*_):
-        host.commit = commit
+        host.writer.commit = commit
         raise Unavailable("the disk is full")
 
     with pytest.raises(Conflict, match="is not internal"):
         await bind(host, replace(BY_SUBNET, internal=True))
-    host.commit = fails_once
+    host.writer.commit = fails_once
     with pytest.raises(Unavailable):
         await bind(host, BY_SUBNET)
     assert [*host.networks] == [item.id]
 
 
 async def test_a_network_goes_with_a_call_that_is_cancelled_before_its_record(host):
-    commit = host.commit
+    commit = host.writer.commit
 
     async def cancelled(items, forget=()):
         if any(isinstance(item.body, DockerNetwork) for item in items):
@@ -94,7 +94,7 @@ async def test_a_network_goes_with_a_call_that_is_cancelled_before_its_record(ho
         await trio.lowlevel.checkpoint()
         await commit(items, forget)
 
-    host.commit = cancelled
+    host.writer.commit = cancelled
     with trio.CancelScope() as scope:
         await bind(host, BY_SUBNET)
     assert (scope.cancelled_caught, host.networks) == (True, {})

@@ -260,7 +260,7 @@ async def test_a_docker_network_of_a_later_version_is_made_anew_unless_it_was_as
     await remove_network(cluster, NET[:12])
     version = kept.version._replace(counter=1)
     body = msgspec.structs.replace(kept.body, request=json.dumps({**request, "speed": 9}))
-    await cluster.commit([msgspec.structs.replace(kept, version=version, body=body)])
+    await cluster.writer.commit([msgspec.structs.replace(kept, version=version, body=body)])
     body = {"NetworkID": NET, "EndpointID": EP, "Interface": {"Address": "10.9.0.2/24"}}
     said = await engine.refused("NetworkDriver.CreateEndpoint", body)
     assert "this version of meshd cannot recreate it: Object contains unknown field `speed`" in said
@@ -369,14 +369,14 @@ async def test_a_network_removed_under_dockers_hands_is_said_to_be_and_one_made_
 
 async def test_a_full_disk_leaves_neither_docker_network_nor_network():
     engine = Engine(World().hosts[0])
-    commit, calls = engine.cluster.commit, []
+    commit, calls = engine.cluster.writer.commit, []
 
     async def second_fails(items, forget=()):
         calls.append(items)
         engine.cluster.disk.full = len(calls) == 2
         await commit(items, forget)
 
-    engine.cluster.commit = second_fails
+    engine.cluster.writer.commit = second_fails
     answer = await engine.create(pool="10.9.0.0/24")
     assert "the disk is full" in answer["Err"]
     assert engine.cluster.networks == {}
@@ -633,10 +633,10 @@ async def test_an_address_whose_endpoint_never_comes_is_free_again():
     pool = engine.pools[NET, 4]
     first = await engine.well("IpamDriver.RequestAddress", {"PoolID": pool})
     assert first["Address"] == "10.1.0.2/20"
-    reserved.expire(engine.cluster, engine.cluster.features.endpoints.adoption, engine.cluster.now())
+    reserved.expire(engine.cluster, engine.cluster.features.endpoints.adoption, engine.cluster.clock.now())
     assert len(engine.cluster.locks.reserved) == 1
     engine.cluster.world.time += reserved.RESERVED_S
-    reserved.expire(engine.cluster, engine.cluster.features.endpoints.adoption, engine.cluster.now())
+    reserved.expire(engine.cluster, engine.cluster.features.endpoints.adoption, engine.cluster.clock.now())
     assert engine.cluster.locks.reserved == {}
     assert free_counts(engine.cluster) == {}
     assert (await engine.well("IpamDriver.RequestAddress", {"PoolID": pool}))["Address"] == "10.1.0.2/20"
@@ -770,8 +770,8 @@ async def test_a_peer_that_nobody_took_is_found_after_the_grace_however_the_wall
         Abandoned(engine.cluster.features.endpoints.ctx),
     )
     cluster.kernel.links_exist = set
-    wall_ms = cluster.wall_ms
-    cluster.wall_ms = lambda: wall_ms() + jump_ms
+    wall_ms = cluster.clock.wall_ms
+    cluster.clock.wall_ms = lambda: wall_ms() + jump_ms
     assert await abandoned.find() == []
     cluster.world.time += JOINED_GRACE_S - 1
     assert await abandoned.find() == []

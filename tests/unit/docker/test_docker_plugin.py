@@ -228,7 +228,7 @@ async def test_a_forgotten_endpoint_ends_although_another_hosts_has_its_address_
     (item,) = here.store.live(Kind.ENDPOINT)
     here.usage = Usage()  # as at a start that reads the other's record first
     here.take(replace(item, id=bytes(16), body=replace(item.body, host=there.me, name="far")))
-    here.usage.observe(item, here.now())
+    here.usage.observe(item, here.clock.now())
     await engine.well("NetworkDriver.Leave", IDS | {"EndpointID": EP2})
     given = {"Address": "10.1.0.7/20"}
     await engine.post(method, IDS | given | {"PoolID": engine.pools[NET, 4], "Interface": given})

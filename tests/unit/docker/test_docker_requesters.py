@@ -72,9 +72,9 @@ async def docker(tmp_path, *engine, **network):
     )
     host.features.docker.container_names.proxies.link = found
     async with trio.open_nursery() as nursery:
-        background, host.background = host.background, nursery.start_soon
+        background, host.tasks.background = host.tasks.background, nursery.start_soon
         await host.features.docker.container_names.requesters.described([], [])
-    host.background = background
+    host.tasks.background = background
     return found
 
 

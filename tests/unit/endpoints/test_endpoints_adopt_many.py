@@ -56,7 +56,7 @@ async def test_all_that_a_peer_knows_keep_their_records_and_who_ended_meanwhile_
 ):
     made = await lose_all(one, THERE)
     async with one.up() as cluster:
-        await cluster.commit([THERE, *map(told_by_peer, made)])
+        await cluster.writer.commit([THERE, *map(told_by_peer, made)])
         assert adopt.undecided(cluster, cluster.features.endpoints.adoption)
         end(one, made[1], made[3])
         await in_sync(cluster)
@@ -82,7 +82,7 @@ async def test_nothing_is_deleted_while_the_record_of_any_kept_network_is_new(on
     async with one.up() as cluster:
         await in_sync(cluster)
         assert not adopt.undecided(cluster, cluster.features.endpoints.adoption)
-        await cluster.commit([made[which].network])
+        await cluster.writer.commit([made[which].network])
         assert adopt.undecided(cluster, cluster.features.endpoints.adoption)
 
 
@@ -110,7 +110,7 @@ async def test_a_container_is_cut_off_where_any_of_its_addresses_is_anothers_or_
     excluded = tuple(map(text_ip, made[-1].endpoint.ips))
     narrower = replace(red, version=Version(0, 9, PEER), body=replace(red.body, exclude=excluded))
     async with one.up() as cluster:
-        await cluster.commit([THERE, replace(theirs, id=b"o" * 16), narrower])
+        await cluster.writer.commit([THERE, replace(theirs, id=b"o" * 16), narrower])
         await in_sync(cluster)
         assert macs(cluster) == {made[1].endpoint.mac, made[2].endpoint.mac}
 
@@ -122,7 +122,7 @@ async def test_a_new_identity_takes_over_the_endpoints_of_the_host_that_was_at_i
     former = b"f" * 16
     async with one.up() as cluster:
         before = Item(Kind.HOST, former, Version(0, 1, former), cluster.features.hosts.own_record.facts)
-        await cluster.commit([THERE, before, told_by_peer(web, host=former)])
+        await cluster.writer.commit([THERE, before, told_by_peer(web, host=former)])
         await in_sync(cluster)
         item = cluster.store.get(Kind.ENDPOINT, web.id)
         assert (item.body, item.origin, item.version) == (web.endpoint, cluster.me, (10, MOVED, cluster.me))
@@ -132,7 +132,7 @@ async def test_a_new_identity_takes_over_the_endpoints_of_the_host_that_was_at_i
 async def test_an_endpoint_that_a_peer_places_on_an_unknown_host_is_not_taken_over(one, autojump_clock):
     web = await lose_endpoint(one, THERE)
     async with one.up() as cluster:
-        await cluster.commit([THERE, told_by_peer(web, host=b"u" * 16)])
+        await cluster.writer.commit([THERE, told_by_peer(web, host=b"u" * 16)])
         await in_sync(cluster)
         assert len(cluster.attachments) == 0
 
@@ -266,7 +266,7 @@ async def test_a_subnet_that_a_network_of_the_backup_has_is_not_added_and_the_st
         await networks.create_network(cluster, replace(BLUE, driver="bridge"))
         red = await networks.create_network(cluster, NetworkRequest("red", subnets=("10.2.0.0/24",)))
         one.save()
-        await cluster.commit([Item(red.kind, red.id, Version(9, 0, PEER), Removed("red"), dead=True)])
+        await cluster.writer.commit([Item(red.kind, red.id, Version(9, 0, PEER), Removed("red"), dead=True)])
         await update_network(
             cluster,
             cluster.features.networks.grant_requests,

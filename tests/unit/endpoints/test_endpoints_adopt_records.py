@@ -14,7 +14,7 @@ from meshd.model import Item, Kind, Version
 from meshd.networks import networks
 from meshd.plan import names
 from meshd.plan.objects import Link, PeerDevice
-from meshd.runtime.cluster import Cluster
+from meshd.runtime.writer import RecordWriter
 from tests.support.lost_records import (  # noqa: F401
     BLUE,
     DUAL,
@@ -87,17 +87,17 @@ async def test_one_container_without_a_tombstone_is_enough_to_stop_giving_addres
     async with here.up() as cluster:
         await networks.create_network(cluster, BLUE)
         here.save()
-        await cluster.commit([THERE])
+        await cluster.writer.commit([THERE])
         made = sorted([await here.run(cluster, name) for name in ("db", "web")], key=lambda each: each.id)
     here.restore()
     kernel = here.state
     async with here.up() as cluster:
         here.state = replace(kernel, links=dict(kernel.links))
-        await cluster.commit([told_by_peer(made[which])])
+        await cluster.writer.commit([told_by_peer(made[which])])
         await tombstones(cluster, [made[which]])
     here.state = kernel
     async with here.up() as cluster:
-        assert "no record of" in cluster.allocation_stopped
+        assert "no record of" in cluster.alarms.allocation_stopped
 
 
 @pytest.mark.parametrize("driver", ["overlay", "bridge"])
@@ -110,7 +110,7 @@ async def test_what_several_detaches_left_is_deleted(here, autojump_clock, drive
         await cluster.reconciler.settled()
     here.state = before
     async with here.up() as cluster:
-        assert not cluster.allocation_stopped
+        assert not cluster.alarms.allocation_stopped
         await in_sync(cluster)
         assert len(cluster.endpoints) == 0
         assert not {each.attachment.host_if for each in made} & here.state.links.keys()
@@ -124,7 +124,7 @@ async def test_of_two_records_that_give_one_device_the_live_one_counts(
     async with here.up() as cluster:
         await networks.create_network(cluster, BLUE)
         here.save()
-        await cluster.commit([THERE])
+        await cluster.writer.commit([THERE])
         web = await here.run(cluster, "web", allow=("forwarding",))
         before = copy.deepcopy(here.state)
         (dead,) = await tombstones(cluster, [web])
@@ -132,7 +132,7 @@ async def test_of_two_records_that_give_one_device_the_live_one_counts(
     here.state = before
     both = [told_by_peer(web), replace(dead, id=web.id[:4] + other, origin=PEER)]
     async with here.up() as cluster:
-        await cluster.commit([THERE, *(both[::-1] if dead_first else both)])
+        await cluster.writer.commit([THERE, *(both[::-1] if dead_first else both)])
         await in_sync(cluster)
         assert {id_: at.allow for id_, at in cluster.attachments.items()} == {web.id: ("forwarding",)}
 
@@ -158,11 +158,11 @@ async def test_a_network_that_the_disk_refused_at_the_start_is_written_later(
 
     async with here.started() as cluster:
         with monkeypatch.context() as patch:
-            patch.setattr(Cluster, "commit", full)
+            patch.setattr(RecordWriter, "commit", full)
             with pytest.raises(Unavailable):
                 await adopt.at_start(cluster.features.endpoints.ctx)
         async with trio.open_nursery() as nursery:
-            cluster.start(nursery)
+            cluster.tasks.start(nursery)
             nursery.start_soon(cluster.disk.run, cluster.store.everything)
             await adopt.adopt(cluster.features.endpoints.ctx)
             nursery.cancel_scope.cancel()
@@ -187,7 +187,7 @@ async def test_the_hosts_own_endpoint_outlives_the_containers_only_on_a_known_ne
 ):
     async with here.up() as cluster:
         here.save()
-        await cluster.commit([THERE])
+        await cluster.writer.commit([THERE])
         both = [
             await networks.create_network(cluster, replace(each, host_access=True)) for each in (DUAL, RED)
         ]
@@ -197,7 +197,7 @@ async def test_the_hosts_own_endpoint_outlives_the_containers_only_on_a_known_ne
         await cluster.reconciler.settled()
     here.restore()
     async with here.up() as cluster:
-        await cluster.commit(both if known else [])
+        await cluster.writer.commit(both if known else [])
         end(here, *made)
         await adopt.adopt(cluster.features.endpoints.ctx)
         assert (len(cluster.attachments), cluster.kept) == (2 if known else 0, frozenset())
@@ -209,7 +209,7 @@ async def test_addresses_of_all_that_a_peer_places_here_and_that_have_ended_are_
     made = await lose_all(here, THERE)
     earlier = [replace(told_by_peer(each), id=bytes([n]) * 16) for n, each in enumerate(made)]
     async with here.up() as cluster:
-        await cluster.commit([THERE, *earlier])
+        await cluster.writer.commit([THERE, *earlier])
         await in_sync(cluster)
         assert {id_[:4] for id_ in cluster.endpoints} == {each.id[:4] for each in made}
 
@@ -218,7 +218,7 @@ async def test_a_late_peer_gives_each_adopted_endpoint_its_own_name(here, autoju
     made = await lose_all(here, THERE)
     async with here.up() as cluster:
         await in_sync(cluster)
-        await cluster.commit([THERE, *map(told_by_peer, made)])
+        await cluster.writer.commit([THERE, *map(told_by_peer, made)])
         await in_sync(cluster)
         assert {of.mac: of.name for of in cluster.endpoints.values()} == {
             each.endpoint.mac: each.endpoint.name for each in made
@@ -232,7 +232,7 @@ async def test_on_a_kept_network_a_record_without_a_veth_stays_since_it_may_be_a
     kept, ended = (replace(told_by_peer(made[0]), id=bytes([n]) * 16) for n in (1, 2))
     ended = replace(ended, body=replace(ended.body, network=b"n" * 16))
     async with here.up() as cluster:
-        await cluster.commit([THERE, kept, ended])
+        await cluster.writer.commit([THERE, kept, ended])
         await in_sync(cluster)
         assert [*cluster.endpoints] == [kept.id]
 
@@ -275,6 +275,6 @@ async def test_running_macvlans_keep_the_records_that_a_peer_has(here, autojump_
         here.state.links[device] = Link(device, "macvlan", mark, 1500)
         here.configured[device] = here.configured[each.attachment.host_if]
     async with here.up() as cluster:
-        await cluster.commit([THERE, *map(told_by_peer, made)])
+        await cluster.writer.commit([THERE, *map(told_by_peer, made)])
         await adopt.adopt(cluster.features.endpoints.ctx)
         assert {cluster.endpoints[id_].name for id_ in cluster.attachments} == {"db", "web"}

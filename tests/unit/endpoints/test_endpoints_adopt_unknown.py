@@ -121,7 +121,7 @@ async def test_a_subnet_that_others_may_know_is_kept_and_used_once_its_record_co
         await networks.create_network(cluster, BLUE)
         await host.run(cluster, "db")
         host.save()
-        await cluster.commit([THERE])
+        await cluster.writer.commit([THERE])
         await update_network(
             cluster,
             cluster.features.networks.grant_requests,
@@ -136,7 +136,7 @@ async def test_a_subnet_that_others_may_know_is_kept_and_used_once_its_record_co
         await in_sync(cluster)
         await in_sync(cluster)
         assert (host.state, [*cluster.alarms]) == (before, ["unknown-networks"])
-        await cluster.commit([THERE, *grants])
+        await cluster.writer.commit([THERE, *grants])
         await in_sync(cluster)
         assert web.endpoint.ips in [each.ips for each in cluster.endpoints.values()]
         assert (host.state, [*cluster.alarms]) == (before, ["adopted"])
@@ -165,7 +165,7 @@ async def test_what_a_detach_left_that_was_cut_short_is_deleted_without_an_alarm
         await cluster.reconciler.settled()
     host.state = before
     async with host.up() as cluster:
-        assert not cluster.allocation_stopped
+        assert not cluster.alarms.allocation_stopped
         await in_sync(cluster)
         assert (host.state.links, len(cluster.endpoints), cluster.alarms) == ({}, 0, {})
 
@@ -181,7 +181,7 @@ async def test_a_container_that_was_attached_again_since_the_backup_outlives_its
     for _ in range(2):  # the second tombstone is of the adopted endpoint
         host.save()
         async with host.up() as cluster:
-            await cluster.commit(others)
+            await cluster.writer.commit(others)
             web = await host.run(cluster, "web", ips=("10.1.0.9",))
         assert web.attachment.host_if == old.attachment.host_if
         host.restore()
@@ -216,7 +216,7 @@ async def test_a_record_that_contradicts_wins_and_who_is_cut_off_is_told(host, a
         "network": Item(Kind.NETWORK, web.network.id, version, Removed("blue"), dead=True),
     }
     async with host.up() as cluster:
-        await cluster.commit([THERE, told[record]])
+        await cluster.writer.commit([THERE, told[record]])
         await in_sync(cluster)
         assert (host.state.links, len(cluster.attachments)) == ({}, 0)
         assert web.attachment.host_if in cluster.alarms["cut-off"]
@@ -227,7 +227,7 @@ async def test_a_peer_that_comes_back_late_gives_an_adopted_endpoint_its_name(ho
     async with host.up() as cluster:
         await in_sync(cluster)
         before = copy.deepcopy(host.state)
-        await cluster.commit(
+        await cluster.writer.commit(
             [Item(Kind.ENDPOINT, web.id, Version(9, 0, PEER), web.endpoint, origin=PEER, seq=1)]
         )
         await in_sync(cluster)
@@ -241,10 +241,10 @@ async def test_a_network_that_others_may_know_is_kept_and_used_once_its_record_c
     async with host.up() as cluster:
         await in_sync(cluster)
         assert web.network.id.hex() in cluster.alarms["unknown-networks"]
-        assert ([*cluster.store.all(Kind.GRANT)], cluster.allocation_stopped) == ([], "")
+        assert ([*cluster.store.all(Kind.GRANT)], cluster.alarms.allocation_stopped) == ([], "")
         assert host.state.links == before.links
         assert {of.set for of in before.elements.keys() - host.state.elements.keys()} == {"members4"}
-        await cluster.commit([THERE, web.network])
+        await cluster.writer.commit([THERE, web.network])
         await in_sync(cluster)
         assert (host.state, [*cluster.alarms]) == (before, ["adopted"])
 
@@ -265,9 +265,9 @@ async def test_a_kept_network_that_is_encrypted_keeps_the_tunnel_until_the_host_
 async def test_docker_finds_an_adopted_network_and_what_it_puts_back_is_released(host, autojump_clock):
     web = await lose_network(host)
     async with host.up() as cluster:
-        await binding.bind_again(cluster, "d0c", "10.9.0.3")
+        await binding.bind_again(cluster, cluster.writer, "d0c", "10.9.0.3")
         assert binding.bound(cluster, "d0c") is None
-        await binding.bind_again(cluster, "d0c", "10.1.0.3")
+        await binding.bind_again(cluster, cluster.writer, "d0c", "10.1.0.3")
         assert binding.network_of(cluster, "d0c").id == web.network.id
     async with host.up() as cluster:
         abandoned = Abandoned(cluster.features.endpoints.ctx)
@@ -318,7 +318,7 @@ async def test_an_endpoint_that_docker_deletes_by_a_lost_id_is_known_by_its_devi
         web = await host.run(cluster, "web")
         plugged = cluster.store.get(Kind.ATTACHMENT, web.id)
         joined = replace(web.attachment, owner=binding.owner("d0c", "earlier"), netns_path="docker:/x")
-        await cluster.commit([following(cluster, plugged, joined)])
+        await cluster.writer.commit([following(cluster, cluster.writer, plugged, joined)])
         if in_backup:
             host.save()
     host.restore()
@@ -348,7 +348,7 @@ async def test_what_was_adopted_at_the_start_is_still_told_after_what_waited(hos
     async with host.up() as cluster:
         await networks.create_network(cluster, BLUE)
         host.save()
-        await cluster.commit([THERE])
+        await cluster.writer.commit([THERE])
         red = await networks.create_network(
             cluster, NetworkRequest("red", "bridge", subnets=("10.9.0.0/24",))
         )
@@ -363,12 +363,12 @@ async def test_all_containers_that_a_peer_knows_keep_their_names(host, autojump_
     async with host.up() as cluster:
         await networks.create_network(cluster, BLUE)
         host.save()
-        await cluster.commit([THERE])
+        await cluster.writer.commit([THERE])
         made = [await host.run(cluster, name) for name in ("db", "web")]
     host.restore()
     async with host.up() as cluster:
         version = Version(9, 0, PEER)
-        await cluster.commit(
+        await cluster.writer.commit(
             [Item(Kind.ENDPOINT, one.id, version, one.endpoint, origin=PEER, seq=1) for one in made]
         )
         await in_sync(cluster)

@@ -47,7 +47,7 @@ async def test_a_change_is_the_next_version_of_the_record_on_all_hosts(host):
 
 async def test_the_namespace_is_noted_in_the_attachment_alone(host):
     was = host.store.get(Kind.ATTACHMENT, WEB)
-    await place(host, WEB, "docker:a")
+    await place(host, host.writer, host.locks, WEB, "docker:a")
     body, version = replace(was.body, netns_path="docker:a"), was.version._replace(counter=1)
     assert host.disk.batches[-1] == [replace(was, version=version, body=body)]
 
@@ -55,8 +55,8 @@ async def test_the_namespace_is_noted_in_the_attachment_alone(host):
 async def test_what_changes_nothing_writes_nothing(host):
     host.disk.batches.clear()
     await rename(host, WEB, "web", ())
-    await place(host, WEB, "/run/netns/7")
-    await place(host, b"?" * 16, "/run/netns/7")
+    await place(host, host.writer, host.locks, WEB, "/run/netns/7")
+    await place(host, host.writer, host.locks, b"?" * 16, "/run/netns/7")
     await publish_ports(host, host.features.services.served, WEB, OLD)
     assert host.disk.batches == []
 
@@ -94,7 +94,7 @@ async def test_ports_that_the_firewall_refuses_are_taken_back_also_when_the_call
 
     def goes():
         caller.cancel()
-        before(host, "commit", trio.lowlevel.checkpoint)
+        before(host.writer, "commit", trio.lowlevel.checkpoint)
 
     after(host.reconciler, "settled", goes)
     with trio.CancelScope() as caller, pytest.raises(KernelError):

@@ -555,15 +555,15 @@ async def test_attaching_again_here_waits_until_the_former_link_is_gone():
     await made(host)
     found = await attach(host, ask(ips=("10.1.0.5",)))
     entered, leave = trio.Event(), trio.Event()
-    committed = host.commit
+    committed = host.writer.commit
 
     async def slow(items, forget=()):
         await committed(items, forget)
-        host.commit = committed
+        host.writer.commit = committed
         entered.set()
         await leave.wait()
 
-    host.commit = slow
+    host.writer.commit = slow
     async with trio.open_nursery() as nursery:
         nursery.start_soon(detach, host.features.endpoints.ctx, found.id)
         await entered.wait()  # the record has ended, the link is still there
@@ -603,7 +603,9 @@ async def test_an_endpoint_that_comes_back_to_its_only_host_leaves_no_lasting_to
     await made(host)
     for turn in range(2):
         found = await attach(host, ask(ips=("10.1.0.5",)))
-        assert host.store.get(Kind.ENDPOINT, found.id).version == Version(host.wall_ms() + turn, 0, host.me)
+        assert host.store.get(Kind.ENDPOINT, found.id).version == Version(
+            host.clock.wall_ms() + turn, 0, host.me
+        )
         await detach(host.features.endpoints.ctx, found.id)
 
 
@@ -677,7 +679,7 @@ async def test_the_attach_that_leaves_little_space_fetches_more_in_the_backgroun
     one, two = World(2).hosts
     await made(one, subnet="10.1.0.0/29")
     jobs = []
-    two.background = lambda *job: jobs.append(job)
+    two.tasks.background = lambda *job: jobs.append(job)
     for cookie in (1, 2, 3):
         await attach(two, ask(cookie=cookie))
     assert two.asked == []

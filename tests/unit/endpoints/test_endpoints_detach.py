@@ -74,13 +74,13 @@ async def test_an_endpoint_that_was_written_anew_during_its_detach_is_gone_all_t
     found = await attach(host, ask())
     item = host.store.get(Kind.ENDPOINT, found.id)
     anew = msgspec.structs.replace(item, version=item.version._replace(counter=1), seq=99)
-    commit = host.commit
+    commit = host.writer.commit
 
     async def overtaken(items, forget=()):
         host.take(anew)  # as collecting tombstones does
         await commit(items, forget)
 
-    monkeypatch.setattr(host, "commit", overtaken)
+    monkeypatch.setattr(host.writer, "commit", overtaken)
     assert await detach(host.features.endpoints.ctx, found.id)
     assert host.endpoints == {}
     assert host.store.get(Kind.ENDPOINT, found.id).dead
@@ -219,7 +219,7 @@ async def test_who_detaches_ahead_hears_of_errors_until_the_end_is_on_disk_and_t
     async def refuse():
         raise REFUSED_BY_KERNEL
 
-    host.background, host.reconciler.settled = partial(nursery.start_soon, guarded), refuse
+    host.tasks.background, host.reconciler.settled = partial(nursery.start_soon, guarded), refuse
     host.disk.full = True
     with pytest.raises(Unavailable):
         await detach_ahead(host.features.endpoints.ctx, found.id)
@@ -287,15 +287,15 @@ async def test_one_of_many_that_moves_to_another_namespace_meanwhile_keeps_its_l
 
 async def test_endpoints_are_ended_together_as_often_as_they_are_written_anew():
     host, ids = await several_attached(2)
-    commit, live = host.commit, [*host.store.live(Kind.ENDPOINT)]
+    commit, live = host.writer.commit, [*host.store.live(Kind.ENDPOINT)]
     host.disk.batches.clear()
 
     async def overtaken_twice(items, forget=()):
         for item in live if len(host.disk.batches) < 2 else ():
             version = item.version._replace(counter=items[0].version.counter + 1)
-            host.take(msgspec.structs.replace(item, version=version, seq=host.next_seq()))
+            host.take(msgspec.structs.replace(item, version=version, seq=host.writer.next_seq()))
         await commit(items, forget)
 
-    host.commit = overtaken_twice
+    host.writer.commit = overtaken_twice
     await detach_all(host.features.endpoints.ctx, ids)
     assert (host.endpoints, [len(batch) for batch in host.disk.batches]) == ({}, [4, 2, 2])

@@ -58,9 +58,9 @@ async def test_under_the_name_of_an_earlier_version_it_stays_who_it_is_and_is_ca
     before, former = one.endpoints[mine], "mx" + network.id.hex()[:8]
     told, plugged = one.store.get(Kind.ENDPOINT, mine), one.store.get(Kind.ATTACHMENT, mine)
     new = msgspec.structs.replace
-    await one.commit(
+    await one.writer.commit(
         [
-            new(told, version=told.version._replace(counter=1), body=new(told.body, ifname=former), seq=one.next_seq()),
+            new(told, version=told.version._replace(counter=1), body=new(told.body, ifname=former), seq=one.writer.next_seq()),
             new(plugged, version=plugged.version._replace(counter=1),
                 body=new(plugged.body, ifname=former, peer_if=former)),
         ]
@@ -155,7 +155,7 @@ async def test_it_is_made_once_however_many_see_to_it_and_is_called_after_the_ho
     async with trio.open_nursery() as nursery:
         for _ in range(3):
             nursery.start_soon(hostaccess.keep, host.features.endpoints.ctx, network)
-    (id_,), device, now = own(host), names.host(network.id), host.wall_ms()
+    (id_,), device, now = own(host), names.host(network.id), host.clock.wall_ms()
     ips, mac, version = (bytes((10, 1, 0, 4)),), names.endpoint_mac(id_), Version(now, 0, host.me)
     endpoint = Endpoint(network.id, host.me, "rack-1-a.b", 4, ips, mac, device, created_ms=now)
     attachment = Attachment(BOOT, HOST_NETNS, "", device, names.veth(id_), device)

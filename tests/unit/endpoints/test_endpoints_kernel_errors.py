@@ -56,7 +56,7 @@ def link(name):
 async def test_only_what_an_endpoint_needs_on_this_host_counts(host, op, needed):
     found = await attach(host, ask())
     host.reconciler.refused = {link("mo00000000"): REFUSED_BY_KERNEL, op: REFUSED_BY_KERNEL}
-    assert [*refusals(host, found.network, found.attachment)] == [(op, REFUSED_BY_KERNEL)] * needed
+    assert [*refusals(host.reconciler, found.network, found.attachment)] == [(op, REFUSED_BY_KERNEL)] * needed
 
 
 @pytest.mark.parametrize(
@@ -100,5 +100,8 @@ async def test_an_attach_tries_again_only_once(host):
 async def test_all_strays_are_deleted_and_no_endpoints_link(host):
     await attach(host, INSIDE)
     host.kernel.links |= dict.fromkeys(("mh00000001", "mh00000002"), PeerSpec("eth0", b"", 1450, 4711))
-    assert [await clear_strays(host, 4711, "eth0") for _ in range(2)] == [True, False]
+    assert [await clear_strays(host, host.reconciler, host.kernel, 4711, "eth0") for _ in range(2)] == [
+        True,
+        False,
+    ]
     assert [*host.kernel.links] == [MINE]

@@ -66,16 +66,16 @@ async def test_what_the_kernel_refuses_after_the_records_were_written_ends_the_e
     """A network that is removed meanwhile is kept for it, and the host's devices on that are made anew."""
     (host,) = World().hosts
     network = await made(host)
-    commit = host.commit
+    commit = host.writer.commit
 
     async def removed_then(items, forget=()):
-        host.commit = commit
+        host.writer.commit = commit
         await commit(items, forget)
         host.take(removed(network))
         bridge = Link(names.bridge(network.id), "bridge", "", 1450)
         host.reconciler.refused = {PutLink(bridge): REFUSED_BY_KERNEL}
 
-    host.commit = removed_then
+    host.writer.commit = removed_then
     with pytest.raises(KernelError):
         await attach(host, ask())
     assert (host.kernel.links, [*host.attachments], [*host.endpoints]) == ({}, [], [])
@@ -107,7 +107,7 @@ async def test_an_attach_under_a_former_id_can_be_waited_for_by_that_id(nursery)
     former = await attach(host, ask(ips=("10.1.0.9",)))
     await detach(host.features.endpoints.ctx, former.id)
     goes_on = trio.Event()
-    before(host, "commit", goes_on.wait)
+    before(host.writer, "commit", goes_on.wait)
     nursery.start_soon(attach, host, ask(ips=("10.1.0.9",)))
     await trio.testing.wait_all_tasks_blocked()
     goes_on.set()
@@ -119,7 +119,7 @@ async def test_an_endpoint_that_is_on_disk_keeps_its_address_when_the_caller_goe
     (host,) = World().hosts
     network = await made(host)
     with trio.CancelScope() as caller:
-        after(host, "commit", caller.cancel)
-        after(host, "commit", trio.lowlevel.checkpoint)
+        after(host.writer, "commit", caller.cancel)
+        after(host.writer, "commit", trio.lowlevel.checkpoint)
         await attach(host, ask())
     assert (len(host.endpoints), free_counts(host)) == (1, {network.id: 1})

@@ -41,7 +41,7 @@ async def test_a_late_original_restores_every_field(here, autojump_clock):
     async with here.up() as cluster:
         await in_sync(cluster)
         assert cluster.endpoints[adopted_id(cluster)].labels_pending
-        await cluster.commit([original])
+        await cluster.writer.commit([original])
         await in_sync(cluster)
         assert [*cluster.endpoints.values()] == [original.body]
 
@@ -52,7 +52,7 @@ async def test_what_docker_has_reported_meanwhile_is_kept(here, autojump_clock):
     async with here.up() as cluster:
         await in_sync(cluster)
         await amend.update(cluster, adopted_id(cluster), lambda old: replace(old, **reported))
-        await cluster.commit([original])
+        await cluster.writer.commit([original])
         await in_sync(cluster)
         both = reported | {"labels": ("app=web", "tier=front")}
         assert [*cluster.endpoints.values()] == [replace(original.body, **both)]
@@ -65,7 +65,7 @@ async def test_a_later_container_with_the_same_address_gets_nothing(here, autoju
         await detach(cluster.features.endpoints.ctx, id_ := adopted_id(cluster))
         later = await here.run(cluster, "later", ips=("10.1.0.2",))
         assert later.id == id_
-        await cluster.commit([told_by_peer(web, **LOST)])
+        await cluster.writer.commit([told_by_peer(web, **LOST)])
         await in_sync(cluster)
         assert [*cluster.endpoints.values()] == [later.endpoint]
 
@@ -75,7 +75,7 @@ async def test_the_original_of_a_former_identity_is_copied_once(here, autojump_c
     async with here.up() as cluster:
         await in_sync(cluster)
         former = replace(THERE, body=replace(THERE.body, vtep=cluster.members[cluster.me].facts.address))
-        await cluster.commit([former, told_by_peer(web, host=PEER, **LOST)])
+        await cluster.writer.commit([former, told_by_peer(web, host=PEER, **LOST)])
         await in_sync(cluster)
         id_ = adopted_id(cluster)
         assert cluster.endpoints[id_] == replace(web.endpoint, **LOST)
@@ -102,7 +102,7 @@ async def test_the_original_of_a_macvlan_outranks_the_rebuilt_record(here, autoj
     async with here.up() as cluster:
         await in_sync(cluster)
         assert cluster.endpoints[web.id].labels_pending
-        await cluster.commit([original := told_by_peer(web, **LOST)])
+        await cluster.writer.commit([original := told_by_peer(web, **LOST)])
         assert cluster.endpoints[web.id] == original.body
 
 
@@ -115,7 +115,7 @@ async def test_the_tombstone_of_an_earlier_container_does_not_disconnect_an_adop
         cluster.node.merge(
             Item(Kind.ENDPOINT, id_, Version(9, 1, cluster.me), ended, True, cluster.me, 99),
             PEER,
-            cluster.now(),
+            cluster.clock.now(),
         )
         cluster.gossip.pump()
         assert cluster.store.get(Kind.ENDPOINT, id_).dead
@@ -134,7 +134,7 @@ async def test_a_floor_from_after_the_backup_deletes_nothing_in_the_kernel(here,
         raised = replace(
             own, version=own.version._replace(incarnation=500), body=replace(own.body, floor=500)
         )
-        cluster.node.merge(raised, PEER, cluster.now())
+        cluster.node.merge(raised, PEER, cluster.clock.now())
         cluster.gossip.pump()
         await cluster.reconciler.settled()
         assert here.state == before
@@ -149,5 +149,5 @@ async def test_a_change_after_a_restore_never_repeats_a_version(here, autojump_c
     for _ in range(2):
         async with here.up() as cluster:
             item = cluster.store.get(Kind.ENDPOINT, adopted_id(cluster))
-            versions.add(following(cluster, item, item.body).version)
+            versions.add(following(cluster, cluster.writer, item, item.body).version)
     assert len(versions) == 2

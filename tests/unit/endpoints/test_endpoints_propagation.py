@@ -32,7 +32,7 @@ async def world():
     world.found = [await attach(host, ask(cookie=n + 1)) for n, host in enumerate(world.hosts[:2])]
     world.said = []
     for host in world.hosts:
-        host.send = lambda to, messages: world.said.append((to, messages))
+        host.peers.send = lambda to, messages: world.said.append((to, messages))
     return world
 
 
@@ -78,7 +78,7 @@ async def test_the_wait_goes_on_while_hosts_keep_answering(nursery, autojump_clo
     await create_network(one, NetworkRequest("blue", subnets=("10.1.0.0/24",)))
     found, *_ = [await attach(host, ask(cookie=n + 1)) for n, host in enumerate(world.hosts)]
     reach, item = Propagation(one), one.store.get(Kind.ENDPOINT, found.id)
-    one.send = lambda to, messages: None
+    one.peers.send = lambda to, messages: None
 
     @nursery.start_soon
     async def answers():
@@ -94,7 +94,7 @@ async def test_the_loop_goes_on_while_many_hosts_are_asked(autojump_clock):
     await create_network(one, NetworkRequest("blue", subnets=("10.1.0.0/24",)))
     found, *_ = [await attach(host, ask(cookie=n + 1)) for n, host in enumerate(world.hosts)]
     turns = []
-    one.send = lambda to, messages: turns.append(to)
+    one.peers.send = lambda to, messages: turns.append(to)
 
     async def somebody_else():
         while True:
@@ -204,7 +204,7 @@ async def test_a_host_that_has_answered_is_not_asked_again_and_the_other_every_t
         if to == two.me:
             reach.told(to, RowsTold(item.id, item.seq))
 
-    one.send = send
+    one.peers.send = send
     assert await waited(reach, item.id) == ([three.me], 0.5)
     assert (asked[two.me], asked[three.me][:5]) == ([0], [0, 0.1, 0.2, 0.3, 0.4])
 
@@ -244,7 +244,7 @@ async def test_silent_hosts_and_those_that_are_away_are_named_in_the_order_of_th
     one, *others = World(7).hosts
     await create_network(one, NetworkRequest("blue"))
     found, *_ = [await attach(host, ask(1)) for host in (one, *others)]
-    one.send, ids = lambda to, messages: None, sorted(host.me for host in others)
+    one.peers.send, ids = lambda to, messages: None, sorted(host.me for host in others)
     assert await Propagation(one).wait(found.id) == ids
     for id_ in ids:
         one.knows(id_, Rank.FAILED, one.members[id_].facts)

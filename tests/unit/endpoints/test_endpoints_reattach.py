@@ -47,9 +47,9 @@ async def test_what_moved_and_was_attached_there_twice_stays_gone_for_a_host_tha
         await detach(two.features.endpoints.ctx, found.id)
     for number in range(3):
         await detach(two.features.endpoints.ctx, (await attach(two, ask(100 + number))).id)
-    await two.commit([Item(Kind.HOST, two.me, Version(0, 0, two.me), two.hosts[two.me])])
+    await two.writer.commit([Item(Kind.HOST, two.me, Version(0, 0, two.me), two.hosts[two.me])])
     while written := two.store.collect(two.me):
-        await two.commit(written)
+        await two.writer.commit(written)
     assert two.store.floor(two.me) > 0, "its tombstones are to be gone"
     assert found.id in deaf.endpoints
     deaf.take = hears

@@ -101,18 +101,18 @@ async def test_a_network_goes_with_endpoints_that_are_gone_but_not_with_one_that
 @asynccontextmanager
 async def attaching_for_one_that_was_killed(host, **asked):
     """Its end comes to light only once the endpoint stands."""
-    commit = host.commit
+    commit = host.writer.commit
 
     async def commit_slowly(items, *more):
         if any(item.kind == Kind.ATTACHMENT for item in items):
-            host.commit = commit
+            host.writer.commit = commit
             await trio.sleep(1)
         await commit(items, *more)
-        if host.commit == commit:
+        if host.writer.commit == commit:
             host.kernel.links.clear()  # with the container that it was for
 
     async with trio.open_nursery() as nursery:
-        host.commit = commit_slowly
+        host.writer.commit = commit_slowly
         nursery.start_soon(attach, host, ask(7, **asked))
         await trio.testing.wait_all_tasks_blocked()
         yield
@@ -186,7 +186,9 @@ async def test_neither_the_host_itself_nor_an_endpoint_that_is_not_here_counts_a
     await networks.create_network(host, NetworkRequest("blue", host_access=True))
     found = await attach(host, ask(7))
     host.kernel.links.clear()
-    assert await gone(host, [*host.attachments, b"?" * 16]) == {found.id}
+    assert await gone(host, host.reconciler, host.kernel, host.locks, [*host.attachments, b"?" * 16]) == {
+        found.id
+    }
 
 
 async def test_a_full_network_makes_way_although_other_containers_run():
@@ -226,7 +228,11 @@ async def test_all_are_gone_whose_link_ended_or_whose_device_nobody_will_take():
     del host.kernel.links[ended.attachment.host_if]
     host.locks.left.add(left.id)
     host.locks.callers[killed.id] = NOBODYS_PID
-    assert await gone(host, host.attachments) == {ended.id, left.id, killed.id}
+    assert await gone(host, host.reconciler, host.kernel, host.locks, host.attachments) == {
+        ended.id,
+        left.id,
+        killed.id,
+    }
 
 
 async def test_the_hint_about_an_address_on_a_failed_host_quotes_its_name_once():

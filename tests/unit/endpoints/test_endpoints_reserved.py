@@ -44,9 +44,9 @@ async def test_an_address_whose_endpoint_never_comes_is_free_again():
     world = World()
     (host,) = world.hosts
     await reserved.reserve(host.features.endpoints.ctx, await dual(world), V4, None)
-    reserved.expire(host, host.features.endpoints.adoption, host.now() + RESERVED_S - 1)
+    reserved.expire(host, host.features.endpoints.adoption, host.clock.now() + RESERVED_S - 1)
     assert free_counts(host)
-    reserved.expire(host, host.features.endpoints.adoption, host.now() + RESERVED_S)
+    reserved.expire(host, host.features.endpoints.adoption, host.clock.now() + RESERVED_S)
     assert free_counts(host) == host.locks.reserved == {}
 
 
@@ -98,7 +98,7 @@ async def test_the_other_half_is_that_of_the_newest_reservation_on_the_same_netw
     _, newest = [await reserve(host, V4) for _ in range(2)]
     await reserve(host, ip_network("10.2.0.0/24"), network=red)
     assert (await reserve(host, V6)).endpoint == newest.endpoint
-    assert reserved.find(host, red.id, newest.allotted.ips) == []
+    assert reserved.find(host.locks, red.id, newest.allotted.ips) == []
 
 
 async def test_an_address_is_of_the_subnet_that_is_asked_for_until_that_is_full(host):
@@ -224,7 +224,7 @@ async def test_no_vlan_sub_interfaces_are_listed_for_a_reservation_that_can_have
     host, jobs = lab(), []
     yard = await make(host, driver, **more)
     await reserve(host, ip_network("10.44.0.0/24"), network=yard)
-    host.background = lambda *job: jobs.append(job)
+    host.tasks.background = lambda *job: jobs.append(job)
     reserved.expire(host, host.features.endpoints.adoption, 1060)
     assert jobs == []
 

@@ -185,7 +185,9 @@ def test_each_trouble_has_its_own_alarm_and_a_host_that_is_gone_causes_none():
     addresses = {2: "192.0.2.2", 3: "192.0.2.2", 4: "10.0.0.4", 5: "2001:db8::5", 6: "2001:db8::6"}
     host.forgotten[member(6).id] = Forgotten("host6", "host1")
     for host.world.time in (1, 2):
-        host.members.update({member(n).id: member(n, at, heard=host.now()) for n, at in addresses.items()})
+        host.members.update(
+            {member(n).id: member(n, at, heard=host.clock.now()) for n, at in addresses.items()}
+        )
         whereabouts.look(host, {member(4).id: Address("203.0.113.7", 7947)}, settled=True)
     assert {kind: re.findall(r"host\d", text) for kind, text in host.alarms.items()} == {
         "shared-address": ["host2", "host3"],

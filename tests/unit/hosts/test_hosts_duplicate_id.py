@@ -104,7 +104,7 @@ def test_another_port_is_another_address():
 @pytest.mark.parametrize("yields", [True, False])
 def test_the_daemon_that_came_second_gives_way_and_the_other_raises_an_alarm(yields):
     (host,), spawned = World().hosts, []
-    host.spawn = lambda *job: spawned.append(job)
+    host.tasks.spawn = lambda *job: spawned.append(job)
     duplicate_id.found(host, Cloned(b"s" * 16, record(THERE).body, yields))
     assert spawned == [(duplicate_id.give_way, host.settings.host.state_dir, "192.0.2.2")] * yields
     assert [*host.alarms] == ["cloned"] * (not yields)

@@ -101,7 +101,7 @@ async def test_a_clock_that_is_set_again_and_again_costs_a_session_now_and_then(
     (host,), renewed = World().hosts, []
     host.node.renew = lambda why, now: renewed.append(why)
     host.gossip.pump = lambda: renewed.append(trio.current_time())
-    host.now = trio.current_time
+    host.clock.now = trio.current_time
     clocks = rollback.Clocks(lambda: 3 * trio.current_time(), trio.current_time)
     await look_every_second(rollback.Watch(host, clocks), 2.5 * rollback.REST_S)
     first, later = "the wall clock jumped by +2.0 s", "the wall clock jumped by +120.0 s"
@@ -175,5 +175,5 @@ async def test_a_peers_query_does_not_prolong_a_running_mtu_measurement(autojump
     host.node.measuring = lambda _peer: trio.current_time() < ends_at[-1]
     host.node.carries = lambda peer: 1384 if host.node.measuring(peer) else 1400
     await trio.sleep(0.5)
-    assert await mtuwatch.narrowest(host, other.me) == 1400
+    assert await mtuwatch.narrowest(host.node, host.gossip, host.clock, other.me) == 1400
     assert len(ends_at) == 1

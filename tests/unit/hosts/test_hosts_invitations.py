@@ -37,7 +37,13 @@ async def present(host, token, newcomer=A, public=None):
     """Return the answer to a newcomer with this token, or None."""
     trust = Trust(newcomer * 2, host.cluster_id, lambda: [OPERATORS_KEY])
     asking, at = RingKeys(newcomer, trust, Keyring((token,)), os.urandom, 0.0), Address("192.0.2.9", 7947)
-    await invitations.admit(host, JoinAsked(asking.ask_to_join(token, public or newcomer * 2, 0.0), at))
+    await invitations.admit(
+        host.writer,
+        host.node,
+        host.gossip,
+        host.clock,
+        JoinAsked(asking.ask_to_join(token, public or newcomer * 2, 0.0), at),
+    )
     answers = [asking.answered(datagram, 0.0) for datagram, to in host.node.take_datagrams() if to == at]
     if not answers:
         return None
@@ -63,7 +69,7 @@ async def test_a_used_token_stays_used_when_its_record_is_restored_from_a_backup
     token = await invite(host, once=True)
     (unused,) = host.store.live(Kind.INVITATION)
     assert await present(host, token, A) is JOINED
-    await host.commit([unused], forget=[unused.key])
+    await host.writer.commit([unused], forget=[unused.key])
     assert await present(host, token, B) is Answer.USED_UP
 
 
@@ -112,9 +118,9 @@ async def test_a_token_of_an_earlier_version_works_unless_it_is_older_than_the_r
     host, made_ms, answer
 ):
     await ringkeys.change(host, host.features.hosts.ring_file)
-    token, version = RingKey(7, b"i" * 32), Version(0, host.wall_ms() + made_ms, host.me)
+    token, version = RingKey(7, b"i" * 32), Version(0, host.clock.wall_ms() + made_ms, host.me)
     host.take(Item(Kind.INVITATION, token_key(token), version, Invitation(token.id, token.secret, True)))
-    await invitations.bind_earlier(host)
+    await invitations.bind_earlier(host.writer, host.node)
     assert await present(host, token) is answer
     await ringkeys.change(host, host.features.hosts.ring_file)
     assert await present(host, token) is Answer.OUTDATED
@@ -172,7 +178,7 @@ async def test_a_host_that_does_not_answer_is_named_since_it_may_have_the_token(
         raise OSError
 
     host, _ = keyed(tmp_path, 2)
-    host.streams = SimpleNamespace(query=unreachable)
+    host.peers.streams = SimpleNamespace(query=unreachable)
     assert (await invitations.listed(host)).unanswered == ["host2"]
     with pytest.raises(Unavailable, match="no answer from host2"):
         await invitations.revoke(host, "00000000")

@@ -29,7 +29,7 @@ async def alone(tmp_path):
     """A host that has expelled the only other one."""
     host, _ = keyed(tmp_path, 2)
     await expel.expel(host, host.features.hosts.ring_file, signed(expel.draft(host, "host2")))
-    host.features.hosts.own_record.operator_since = host.now()
+    host.features.hosts.own_record.operator_since = host.clock.now()
     return host
 
 
@@ -60,7 +60,7 @@ async def test_a_key_that_has_signed_an_expulsion_outlasts_any_number_of_others(
 
 async def test_former_keys_are_kept_while_a_member_has_not_been_heard_with_the_new_one(tmp_path):
     host, *_ = keyed(tmp_path)
-    host.features.hosts.own_record.operator_since = host.now()
+    host.features.hosts.own_record.operator_since = host.clock.now()
     await operators.obey(host, host.features.hosts.own_record, OperatorRequest(NEW_KEY.hex(), replace=True))
     await operators.drop_former(host, host.features.hosts.own_record)
     assert host.former_operators == (OPERATORS_KEY,)

@@ -169,7 +169,7 @@ def follower(monkeypatch):
     host.gossip = SimpleNamespace(
         node=node, now=host.gossip.now, underlay=does("mtu"), pump=does("pump"), rebind=does("udp")
     )
-    host.streams, host.own_vtep, host.features.hosts.own_record.publish = (
+    host.peers.streams, host.own_vtep, host.features.hosts.own_record.publish = (
         SimpleNamespace(rebind=does("tcp")),
         does("vtep"),
         publish,

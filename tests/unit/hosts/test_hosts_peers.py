@@ -143,17 +143,17 @@ async def test_tcp_is_retried_only_after_a_failure_and_a_lasting_failure_is_repo
             await trio.testing.wait_all_tasks_blocked()
         return here.alarms.get(NO_TCP.code, "")
 
-    here.streams.silent = {two.me, three.me}
-    here.streams.failures[two.me] = 1
+    here.peers.streams.silent = {two.me, three.me}
+    here.peers.streams.failures[two.me] = 1
     assert not await rounds(TCP_FAILURES - 1)
     assert re.fullmatch("TCP connections to host2 fail, .*: meshctl ping host2", await rounds(1))
-    assert [*here.streams.failures] == [two.me]
+    assert [*here.peers.streams.failures] == [two.me]
     if ends == "off":
         world.down.add(two.me)
     else:
-        here.streams.silent.clear()
+        here.peers.streams.silent.clear()
     assert not await rounds(2)
-    assert not here.streams.failures
+    assert not here.peers.streams.failures
 
 
 @pytest.mark.parametrize("away", ["restarting", "suspect"])
@@ -162,14 +162,14 @@ async def test_connections_that_fail_while_a_peers_daemon_is_down_raise_no_alarm
     (here, other), world.nursery = world.hosts, nursery
     member = here.members[other.me]
     if away == "restarting":
-        member.restart_incarnation, member.restart_until = member.incarnation, here.now() + 30
+        member.restart_incarnation, member.restart_until = member.incarnation, here.clock.now() + 30
     else:
         member.suspicion = object()
-    here.streams.silent, here.streams.failures[other.me] = {other.me}, 1
+    here.peers.streams.silent, here.peers.streams.failures[other.me] = {other.me}, 1
     for number in range(2 * TCP_FAILURES):
         if number == TCP_FAILURES + 1:
-            member.restart_until, member.suspicion, here.streams.silent = 0.0, None, set()
+            member.restart_until, member.suspicion, here.peers.streams.silent = 0.0, None, set()
         check_tcp(here)
         await trio.testing.wait_all_tasks_blocked()
         assert not here.alarms.is_active(NO_TCP)
-    assert not here.streams.failures
+    assert not here.peers.streams.failures

@@ -33,7 +33,7 @@ def host_with(function=text, send=None):
     (host,) = World().hosts
     host.hooks.add(Hooks(queries=[TEXT.answered_by(function)]))
     if send is not None:
-        host.node.address_of, host.streams = lambda _: THERE, SimpleNamespace(query=send)
+        host.node.address_of, host.peers.streams = lambda _: THERE, SimpleNamespace(query=send)
     return host
 
 
@@ -62,7 +62,7 @@ async def test_a_host_without_an_address_is_not_asked():
 async def test_another_host_is_asked_at_its_address_and_sends_no_empty_part(size, parts):
     async def send(to, address, sent):
         assert (to, address, sent) == (MANY[0], THERE, messages.Query("text", b"%d" % size))
-        replies = await queries.answer(host, sent.name, sent.body)
+        replies = await queries.answer(host.peers, sent.name, sent.body)
         assert [reply.more for reply in replies] == [True] * (parts - 1) + [False]
         return replies
 
@@ -75,7 +75,7 @@ async def test_the_asking_host_waits_a_second_longer_than_the_answering_one(auto
         await trio.sleep(99)
 
     host = host_with(slow, send=slow)
-    assert await queries.answer(host, "text", b"1") == [Reply(b"", "the query timed out after 10 s")]
+    assert await queries.answer(host.peers, "text", b"1") == [Reply(b"", "the query timed out after 10 s")]
     with pytest.raises(queries.Unanswered, match=f"does not answer at {THERE} over TCP"):
         await queries.ask(host, MANY[0], TEXT, 1)
     assert trio.current_time() == 10 + 11
@@ -143,9 +143,9 @@ async def test_more_queries_than_a_daemon_has_streams_are_all_answered_over_tcp(
         (listener,) = await trio.open_tcp_listeners(0, host="127.0.0.1")
         addresses[host.me], host.node.address_of = Address(*listener.socket.getsockname()), addresses.get
         host.hooks.add(Hooks(queries=[patient.answered_by(together)]))
-        channel, answer = partial(startup._channel, host.node), partial(queries.answer, host)
-        host.streams = streams.Streams(host.gossip, channel, listener, answer)
-        nursery.start_soon(host.streams.serve)
+        channel, answer = partial(startup._channel, host.node), partial(queries.answer, host.peers)
+        host.peers.streams = streams.Streams(host.gossip, channel, listener, answer)
+        nursery.start_soon(host.peers.streams.serve)
     async with trio.open_nursery() as asking:
         for _ in range(count):
             asking.start_soon(queries.ask, hosts[0], hosts[1].me, patient, 3)

@@ -72,11 +72,11 @@ def kept(folder):
 
 async def test_a_new_key_is_on_disk_before_anybody_is_told_of_it(tmp_path):
     host, *_ = rotating(tmp_path)
-    before(host, "commit", lambda: host.disk.batches.append(kept(tmp_path)))
+    before(host.writer, "commit", lambda: host.disk.batches.append(kept(tmp_path)))
     listed = await ringkeys.rotate(host, host.features.hosts.ring_file, RotateRequest())
     (record,) = host.store.live(Kind.RING_KEY)
     assert host.disk.batches[:3] == ["pump", host.node.sealer.keyring, [record]]
-    assert record.version.counter == host.wall_ms()
+    assert record.version.counter == host.clock.wall_ms()
     assert listed == [ListedKey("3f2a", "primary", 3), ListedKey(f"{record.body.key_id:04x}", "installed", 0)]
 
 
@@ -127,7 +127,10 @@ def test_keys_are_listed_with_the_living_hosts_that_send_with_them():
         Keyring((RING.primary, NEW)),
         {late.me: 7, dead.me: 7}.get,
     )
-    assert ringkeys.listed(host) == [ListedKey("3f2a", "primary", 1), ListedKey("0007", "retired", 1)]
+    assert ringkeys.listed(host, host.node) == [
+        ListedKey("3f2a", "primary", 1),
+        ListedKey("0007", "retired", 1),
+    ]
 
 
 def test_a_failed_host_needs_the_new_key_and_one_that_is_gone_for_good_does_not():

@@ -160,7 +160,7 @@ async def test_names_are_looked_up_often_while_alone_and_else_seldom(autojump_cl
 
 async def test_a_host_that_has_met_another_does_not_blame_its_seeds(autojump_clock):
     host, _ = World(2).hosts
-    host.now = trio.current_time
+    host.clock.now = trio.current_time
     with trio.move_on_after(700):
         await Seeds(["192.0.2.9"]).run(host, lambda _: None)
     assert host.alarms == {}

@@ -27,7 +27,7 @@ async def cluster(hosts, subnet="10.1.0.0/24"):
 
 
 async def forget(by, name):
-    await leave.forget(by, leave.ForgetRequest(name, fenced=True))
+    await leave.forget(by, by.writer, by.clock, leave.ForgetRequest(name, fenced=True))
 
 
 async def test_a_network_whose_only_free_addresses_were_a_forgotten_hosts_names_the_host_to_wait_for():
@@ -38,7 +38,7 @@ async def test_a_network_whose_only_free_addresses_were_a_forgotten_hosts_names_
         await attach(heir, ask(cookie=cookie))
     await forget(heir, "host3")
     await leave.take_over(heir)
-    assert leave.awaited(heir) == ["host2"]
+    assert leave.awaited(heir, heir.node) == ["host2"]
     assert [alarm.remedy for alarm in heir.alarms.active()] == ["meshctl forget host2 --fenced"]
     with pytest.raises(
         Unavailable, match=r"host3 has 3 free and was forgotten; .* waits for host2"
@@ -49,7 +49,7 @@ async def test_a_network_whose_only_free_addresses_were_a_forgotten_hosts_names_
     await forget(heir, "host2")
     await leave.take_over(heir)
     await attach(heir, ask(cookie=3))
-    assert (leave.awaited(heir), heir.alarms.active(), heir.grants.provisional) == ([], [], set())
+    assert (leave.awaited(heir, heir.node), heir.alarms.active(), heir.grants.provisional) == ([], [], set())
 
 
 async def test_the_heir_compares_again_if_another_host_is_forgotten_meanwhile(autojump_clock):
@@ -70,7 +70,7 @@ async def rebooted_among_strangers():
     owner, new, former = world.hosts
     world.down.add(former.me)
     owner.sees(new, Rank.LEFT)
-    owner.node.freshness.doubt(owner.now())
+    owner.node.freshness.doubt(owner.clock.now())
     owner.sees(new, Rank.ALIVE)
     return world, network
 

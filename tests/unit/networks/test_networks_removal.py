@@ -53,16 +53,19 @@ async def test_a_peers_overlay_that_is_called_bridge_is_removed_by_its_id():
 async def test_only_a_host_with_an_endpoint_keeps_a_network_and_all_versions_follow_from_the_first():
     one, two, three = blue(3)
     before = replace(by_id(one, NET), version=Version(0, 5, one.me))
-    await one.commit([before])
+    await one.writer.commit([before])
     put_endpoint(three, three)
     put_endpoint(one, three)
-    assert not await keep_if_in_use(three, before), "it was not removed"
-    assert not await keep_if_in_use(three, replace(before, id=b"?" * 16))
+    assert not await keep_if_in_use(three, three.writer, three.node, before), "it was not removed"
+    assert not await keep_if_in_use(three, three.writer, three.node, replace(before, id=b"?" * 16))
     await remove_network(two, "blue")
-    assert not await keep_if_in_use(three, three.store.get(Kind.NETWORK, NET))
-    assert [await keep_if_in_use(host, before) for host in (one, three)] == [False, True]
+    assert not await keep_if_in_use(three, three.writer, three.node, three.store.get(Kind.NETWORK, NET))
+    assert [await keep_if_in_use(host, host.writer, host.node, before) for host in (one, three)] == [
+        False,
+        True,
+    ]
     three.endpoints.pop(b"e" * 16)
-    await on_endpoint_gone(three, NET)
+    await on_endpoint_gone(three, three.writer, three.node, NET)
     assert [(item.version, item.dead) for (item,) in two.disk.batches + three.disk.batches] == [
         (Version(0, 1 << 32, two.me), True),
         (Version(0, (2 << 32) + 5, one.me), False),
@@ -82,7 +85,7 @@ async def test_a_kept_record_has_all_first_subnets_no_added_one_and_the_writer_t
     put_endpoint(one, one)
     await update_network(two, two.features.networks.grant_requests, "blue", NetworkUpdate(labels={"a": "b"}))
     await remove_network(two, "blue")
-    await keep_if_in_use(one, before)
+    await keep_if_in_use(one, one.writer, one.node, before)
     kept = two.store.get(Kind.NETWORK, NET)
     assert (kept.body.subnets, kept.version) == ((V4, V6), Version(0, 2 << 32, one.me))
 
@@ -90,5 +93,5 @@ async def test_a_kept_record_has_all_first_subnets_no_added_one_and_the_writer_t
 async def test_all_removals_are_finished_also_of_a_network_of_this_host_alone():
     (one,) = blue(1, removing=True)
     one.take(replace(by_id(one, NET), kind=Kind.LOCAL_NETWORK, id=b"l" * 16))
-    await finish_removals(one)
+    await finish_removals(one, one.writer, one.node)
     assert not one.networks

@@ -89,7 +89,7 @@ async def test_what_a_newer_host_said_of_a_network_stays_when_this_one_changes_i
     item = await made(world, "10.1.0.0/24", driver=driver)
     new = msgspec.structs.replace
     newer = new(item.body, rest=("a field of the next version",))
-    await one.commit([new(item, version=item.version._replace(counter=1), body=newer)])
+    await one.writer.commit([new(item, version=item.version._replace(counter=1), body=newer)])
     await update_network(
         one, one.features.networks.grant_requests, "blue", more("10.2.0.0/24", labels={"team": "x"})
     )
@@ -361,7 +361,7 @@ async def test_hosts_that_keep_a_removed_network_agree_on_it_though_one_had_not_
     for host in world.hosts:
         host.take(gone)
     for host, was in zip((one, two), before, strict=True):
-        await keep_if_in_use(host, was)
+        await keep_if_in_use(host, host.writer, host.node, was)
     world.heal()
     first, *others = (host.store.get(network.kind, network.id) for host in world.hosts)
     assert (first.body.removing, first.body.labels) == (True, {"a": "b"})
@@ -374,14 +374,14 @@ async def test_a_network_that_is_removed_over_an_attach_is_kept_as_its_record_wa
     one, two = world.hosts
     network = await made(world, "10.1.0.0/24")
     await update_network(one, one.features.networks.grant_requests, "blue", more("10.2.0.0/24"))
-    commit = two.commit
+    commit = two.writer.commit
 
     async def and_then_the_removal_comes(items, forget=()):
         await commit(items, forget)
         if items[0].kind == Kind.ENDPOINT:
             two.take(removal._tombstone(network))
 
-    monkeypatch.setattr(two, "commit", and_then_the_removal_comes)
+    monkeypatch.setattr(two.writer, "commit", and_then_the_removal_comes)
     await attach(two, ask())
     kept = two.store.get(network.kind, network.id)
     assert kept.body == msgspec.structs.replace(network.body, removing=True, proof=kept.body.proof)
@@ -437,8 +437,8 @@ async def test_a_network_that_is_being_removed_changes_no_more():
     (one,) = world.hosts
     network = await made(world, "10.1.0.0/24")
     await attach(one, ask())
-    await one.commit([removal._tombstone(one.store.get(Kind.NETWORK, network.id))])
-    await keep_if_in_use(one, network)
+    await one.writer.commit([removal._tombstone(one.store.get(Kind.NETWORK, network.id))])
+    await keep_if_in_use(one, one.writer, one.node, network)
     with pytest.raises(Conflict, match="network blue is being removed"):
         await update_network(
             one, one.features.networks.grant_requests, "blue", NetworkUpdate(labels={"a": "b"})
@@ -523,7 +523,7 @@ async def test_the_version_of_new_labels_is_the_clocks_above_the_last_and_below_
 ):
     one, two = blue(2)
     two.take(msgspec.structs.replace(networks.by_id(two, NET), version=Version(0, before, one.me)))
-    two.wall_ms = lambda: clock_s * 1000
+    two.clock.wall_ms = lambda: clock_s * 1000
     assert (
         await update_network(two, two.features.networks.grant_requests, "blue", more(labels={"a": "b"}))
     ).version == Version(0, after, two.me)
@@ -574,7 +574,7 @@ async def test_a_host_that_is_not_the_creator_adds_no_subnet_for_another(granted
 
 async def test_each_repeated_ask_gets_its_own_grant_again_and_a_suspect_no_share():
     one, two, three = blue(3)
-    one.members[three.me].suspicion = Suspicion(incarnation=1, since=one.now(), scale=1)
+    one.members[three.me].suspicion = Suspicion(incarnation=1, since=one.clock.now(), scale=1)
     asks = [SubnetAsk(1, NET, ("10.2.0.0/24",), ("10.2.0.9",)), SubnetAsk(2, NET, ("10.3.0.0/24",))]
     answers = [await answer_for(one.features.addresses.ctx, two.me, ask) for ask in asks * 2]
     assert [answer.grants[0].body.opens[0].gateway for answer in answers] == ["10.2.0.9", "10.3.0.1"] * 2

@@ -164,7 +164,7 @@ async def test_the_suggested_rules_allow_the_audited_flows_and_no_others(site, s
 
 async def test_a_flow_keeps_its_labels_and_times_when_its_address_passes_to_another_endpoint(site):
     db, job = await site.add("db", {"app": "db"}, 1), await site.add("job", {"app": "backup"})
-    start = site.cluster.wall_ms() / 1000
+    start = site.cluster.clock.wall_ms() / 1000
     for _ in range(2):
         await site.denied()
         site.send(job, db, "5432")
@@ -190,7 +190,9 @@ async def test_a_flow_waits_for_labels_that_arrive_after_its_first_packet(site):
 
     def publish(step, **fields):
         version = Version(item.version.incarnation, item.version.counter + step, item.version.writer)
-        return site.cluster.commit([replace(item, version=version, body=replace(job.endpoint, **fields))])
+        return site.cluster.writer.commit(
+            [replace(item, version=version, body=replace(job.endpoint, **fields))]
+        )
 
     await publish(1, labels_pending=True)
     site.send(job, db, "5432")
@@ -213,7 +215,9 @@ async def test_a_call_to_a_compose_service_is_allowed_for_its_project_only(site)
     (id_,) = site.cluster.features.services.service_table
     item = site.cluster.store.get(Kind.SERVICE, id_)
     version = item.version._replace(counter=item.version.counter + 1)
-    await site.cluster.commit([replace(item, version=version, body=replace(item.body, owner="shop/web"))])
+    await site.cluster.writer.commit(
+        [replace(item, version=version, body=replace(item.body, owner="shop/web"))]
+    )
     site.send(caller, str(ipaddress.ip_address(item.body.ips[0])), "80")
     assert [(each["to"], each["port"]) for each in await site.flows("egress")] == [("web", "80/tcp")]
     ((_, to, port),) = await site.take_suggestions()

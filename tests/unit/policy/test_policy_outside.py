@@ -34,7 +34,7 @@ class Site(PolicySite):
     async def earlier_rule(self, source, to):
         """Write a rule as a version without the keyword did."""
         rule = Rule(self.cluster.networks.named("blue"), source, to)
-        await self.cluster.commit([records.written(rule, None, self.cluster.me, local=False)])
+        await self.cluster.writer.commit([records.written(rule, None, self.cluster.me, local=False)])
 
 
 @pytest.fixture
@@ -171,7 +171,7 @@ async def test_a_new_rule_needs_all_members_and_a_rollback_raises_an_alarm(site,
     assert "host2" in (await site.rule("web", to, port, refused=True))["what"]
     assert "host2" in (await site.refused("POST", "apply", file(text.replace('"cache"', '"web"'))))["what"]
     await site.rule("web", "db", "80")
-    newrules.update_alarm(site.cluster, site.cluster.features.policy.policies)
+    newrules.update_alarm(site.cluster, site.cluster.alarms, site.cluster.features.policy.policies)
     assert site.cluster.alarms.is_active(newrules.OLD_MEMBER)
 
 

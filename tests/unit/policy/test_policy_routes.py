@@ -28,7 +28,7 @@ def admit(cluster, new):
 
 
 def update_alarms(cluster):
-    enforceable.update_alarms(cluster, cluster.features.policy.policies)
+    enforceable.update_alarms(cluster, cluster.alarms, cluster.features.policy.policies)
     return {code: text for code, text in cluster.alarms.items() if code.startswith("policy")}
 
 
@@ -267,6 +267,6 @@ async def test_packets_are_counted_from_the_daemons_start_not_from_the_first_hou
 async def test_the_advice_for_too_many_flows_names_this_clusters_table(site, monkeypatch):
     cluster = site.cluster
     cluster.settings = replace(cluster.settings, vxlan=replace(cluster.settings.vxlan, port=4790))
-    monkeypatch.setattr(cluster.features.policy.enforcer, "_full_at", cluster.now())
+    monkeypatch.setattr(cluster.features.policy.enforcer, "_full_at", cluster.clock.now())
     await cluster.features.policy.enforcer.maintain()
     assert "nft list table bridge meshd-4790_policy |" in cluster.alarms["policy-flows-full"]

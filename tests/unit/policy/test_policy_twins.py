@@ -168,7 +168,7 @@ async def test_a_protected_twin_is_not_merged_and_refuses_attaches_only_on_its_h
     item = two.store.get(Kind.NETWORK, LOW)
     change = {"internal": True} if setting == "internal" else {"options": {"encrypted": "yes"}}
     version = edits.update(item, two.me, 0)
-    await two.commit([replace(item, version=version, body=replace(item.body, proof=b"", **change))])
+    await two.writer.commit([replace(item, version=version, body=replace(item.body, proof=b"", **change))])
     await settle(world)
     assert f"it is {setting}, and shop is not" in alarms(one)[0]
     with pytest.raises(Conflict, match=f"network shop is not {setting}, unlike shop~0101"):
@@ -185,7 +185,7 @@ async def test_a_rule_that_was_removed_from_the_twin_stays_on_the_keeper(autojum
         await host.features.policy.editor.allow("shop", "app", "db", ())
     await trio.sleep(1)
     (rule,) = two.store.live(Kind.RULE)
-    await two.commit([records.ended(rule, two.me, now_ms=two.wall_ms())])
+    await two.writer.commit([records.ended(rule, two.me, now_ms=two.clock.wall_ms())])
     await settle(world)
     assert ([*one.networks], contents(one, HIGH)[1]) == ([HIGH], ["app db"])
 
@@ -194,7 +194,7 @@ async def test_policy_from_an_earlier_version_is_not_merged_into_a_network_in_us
     world = World(2)
     one, two = await split(world)
     await run(one)
-    await two.commit([edits.bare(records.written(Isolation(LOW, "*"), None, two.me, local=False))])
+    await two.writer.commit([edits.bare(records.written(Isolation(LOW, "*"), None, two.me, local=False))])
     await settle(world)
     assert "from an earlier version" in alarms(one)[0]
     assert contents(one, HIGH) == ([], [], {})
@@ -226,7 +226,7 @@ async def test_a_failing_merge_syncs_only_with_the_twins_hosts_and_backs_off(aut
         asked.append((number, host))
         return False
 
-    monkeypatch.setattr(one.streams, "exchange", exchange)
+    monkeypatch.setattr(one.peers.streams, "exchange", exchange)
     for number in range(30):  # noqa: B007
         await one.features.policy.merger.round()
     assert asked == [(each, two.me) for each in (0, 4, 12, 28)]
@@ -277,10 +277,10 @@ async def test_a_twin_whose_endpoint_is_still_on_its_way_is_not_removed(autojump
     await run(one)
     world.cut_off.clear()
     one.take(two.store.get(Kind.NETWORK, HIGH))
-    one.streams.silent.add(two.me)
+    one.peers.streams.silent.add(two.me)
     await one.features.policy.merger.round()
     assert HIGH in one.networks
-    one.streams.silent.clear()
+    one.peers.streams.silent.clear()
     await Merger(
         one,
         one.features.services.ctx,
@@ -315,7 +315,7 @@ async def test_a_twin_that_gets_an_endpoint_during_the_merge_is_restored_whole(a
     await run(two, HIGH.hex())
     await remove_network(one, HIGH.hex(), into=LOW)
     world.heal()
-    assert await keep_if_in_use(two, before)
+    assert await keep_if_in_use(two, two.writer, two.node, before)
     await settle(world)
     assert (one.networks[HIGH].removing, contents(one, HIGH)) == (False, APPLIED)
 
@@ -364,7 +364,7 @@ async def test_a_network_that_is_being_removed_leaves_the_name_to_its_replacemen
     await remove_network(two, "shop")
     await create_network(two, NetworkRequest("shop"), network_id=HIGH)
     world.heal()
-    await keep_if_in_use(one, old)
+    await keep_if_in_use(one, one.writer, one.node, old)
     await settle(world)
     assert (len(one.networks), one.networks.named("shop")) == (2, HIGH)
     assert "it is being removed" in alarms(one)[0]

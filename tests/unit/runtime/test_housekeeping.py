@@ -38,7 +38,7 @@ async def test_an_endpoint_that_peers_take_for_void_is_told_anew_but_not_before_
         version = told.version._replace(incarnation=told.version.incarnation + 1)
         raised = msgspec.structs.replace(told.body, floor=500)
         cluster.node.take_fetched(
-            msgspec.structs.replace(told, version=version, body=raised), b"p" * 16, cluster.now()
+            msgspec.structs.replace(told, version=version, body=raised), b"p" * 16, cluster.clock.now()
         )
         cluster.gossip.pump()
         await trio.sleep(ALONE_S / 2)
@@ -60,7 +60,7 @@ async def test_a_host_that_was_set_up_anew_gives_up_the_one_before_once_it_knows
         facts = msgspec.structs.replace(cluster.members[ME].facts, session=before)
         for kind, rank, body in ((Kind.HOST, 0, here), (Kind.MEMBER, Rank.FAILED, facts)):
             cluster.node.take_fetched(
-                Item(kind, before, Version(1, rank, before), body), before, cluster.now()
+                Item(kind, before, Version(1, rank, before), body), before, cluster.clock.now()
             )
         cluster.gossip.pump()
         nursery.start_soon(housekeeping.run, cluster.hooks.jobs, cluster.node.in_sync)

@@ -82,19 +82,19 @@ async def test_a_host_that_drains_already_tells_nobody_again(cluster):
 
 async def test_a_host_whose_state_was_rolled_back_gives_nothing_until_it_has_learnt_what_it_gave(cluster):
     cluster.on_event(ROLLED_BACK("lost"))
-    assert cluster.allocation_stopped == "lost"
+    assert cluster.alarms.allocation_stopped == "lost"
     cluster.on_event(ROLLED_BACK("lost"))
     cluster.on_event(RELEARNT("learnt"))
-    assert cluster.allocation_stopped == ""
+    assert cluster.alarms.allocation_stopped == ""
     assert health(cluster, cluster.features.hosts.mtu_watch) == []
     cluster.on_event(ROLLED_BACK("lost"))
-    assert cluster.allocation_stopped == "lost", "a second time is no less than the first"
+    assert cluster.alarms.allocation_stopped == "lost", "a second time is no less than the first"
 
 
 async def test_what_a_newer_host_says_is_kept_and_followed_by_nothing(cluster):
     odd = Item(31, ME, Version(0, 1, PEER), Opaque(b"\xa3new"))
     views = [dict(view) for view in (cluster.networks, cluster.hosts, cluster.attachments)]
-    cluster.node._take(odd, PEER, cluster.now())
+    cluster.node._take(odd, PEER, cluster.clock.now())
     cluster.gossip.pump()
     assert cluster.store.get(31, ME) == odd
     assert [dict(view) for view in (cluster.networks, cluster.hosts, cluster.attachments)] == views
@@ -122,7 +122,7 @@ async def test_a_peers_network_of_which_nothing_can_be_made_is_kept_and_followed
     root = genesis(id_, 256, PEER, ())
     twice = [grant_item(Grant(id_, 8, 8, host, PEER, root.id)) for host in (ME, OTHER)]
     for each in (item, root, *twice):
-        cluster.node._take(decode_item(encode_item(each)), PEER, cluster.now())
+        cluster.node._take(decode_item(encode_item(each)), PEER, cluster.clock.now())
         cluster.gossip.pump()
     assert content(cluster.store.get(Kind.NETWORK, id_)) == content(item)
     assert id_ not in cluster.networks
@@ -145,7 +145,7 @@ async def test_a_network_that_comes_with_its_grant_is_told_of_once_as_created(cl
         root,
         Item(Kind.NETWORK, id_, Version(0, 0, PEER), network),
     ):  # both are merged before either is seen
-        cluster.node._take(item, PEER, cluster.now())
+        cluster.node._take(item, PEER, cluster.clock.now())
     cluster.gossip.pump()
     told = [event["kind"] for event in cluster.events.kept() if event.get("network") == "blue"]
     assert told == ["network-created"]
@@ -160,26 +160,26 @@ async def test_a_clone_gives_nothing_whatever_it_learns_and_is_told_how_to_becom
     assert "systemctl stop meshd; rm -r /var/lib/meshd /run/meshd/state; systemctl start meshd" in copied
     cluster.on_event(ROLLED_BACK("lost"))
     cluster.on_event(RELEARNT("learnt"))
-    assert cluster.allocation_stopped == copied
+    assert cluster.alarms.allocation_stopped == copied
 
 
 async def test_a_host_goes_on_once_its_twin_is_silent_and_it_has_learnt_what_that_one_gave(cluster):
     twin = MemberFacts("h", Address("192.0.2.2", 1).packed, 7947, b"t" * 16)
-    time = [cluster.now()]
-    cluster.gossip.now = lambda: time[0]
+    time = [cluster.clock.now()]
+    cluster.gossip.now = cluster.clock.now = lambda: time[0]
     for counter in (10, 20):
         item = Item(Kind.MEMBER, ME, Version(cluster.node.swim.incarnation + counter, 0, twin.session), twin)
-        cluster.node.take_fetched(item, PEER, cluster.now())
+        cluster.node.take_fetched(item, PEER, cluster.clock.now())
         cluster.gossip.pump()
         time[0] += CLONE_QUIET_S / 2
         cluster.features.hosts.own_record.check_clone()
-        assert "runs at 192.0.2.2" in cluster.allocation_stopped
+        assert "runs at 192.0.2.2" in cluster.alarms.allocation_stopped
     time[0] += CLONE_QUIET_S
     cluster.features.hosts.own_record.check_clone()
-    assert "does not know yet which addresses it gave away" in cluster.allocation_stopped
+    assert "does not know yet which addresses it gave away" in cluster.alarms.allocation_stopped
     assert cluster.alarms.state_in_doubt
     cluster.on_event(RELEARNT("learnt"))
-    assert cluster.allocation_stopped == ""
+    assert cluster.alarms.allocation_stopped == ""
     assert health(cluster, cluster.features.hosts.mtu_watch) == []
 
 
@@ -214,7 +214,7 @@ async def test_a_disk_that_refuses_does_not_end_the_daemon_when_a_peer_holds_new
     newer = Item(Kind.HOST, ME, Version(1, 0, OTHER), FACTS)
     with monkeypatch.context() as patched:
         patched.setattr(cluster.journal, "append", full)
-        cluster.node._take(newer, PEER, cluster.now())
+        cluster.node._take(newer, PEER, cluster.clock.now())
         cluster.gossip.pump()
         await trio.sleep(1)
     await cluster.features.hosts.own_record.publish(FACTS)
@@ -227,7 +227,7 @@ async def test_what_a_newer_version_said_of_this_host_stays_when_this_one_is_put
     before = cluster.store.get(Kind.HOST, ME)
     newer = msgspec.structs.replace(FACTS, rest=("a field of the next version",))
     version = before.version._replace(counter=before.version.counter + 1)
-    await cluster.commit([Item(Kind.HOST, ME, version, newer)])
+    await cluster.writer.commit([Item(Kind.HOST, ME, version, newer)])
     await cluster.features.hosts.own_record.publish(FACTS)
     assert cluster.store.get(Kind.HOST, ME).version == version, "nothing new to tell"
     await cluster.features.hosts.own_record.publish(msgspec.structs.replace(FACTS, underlay_mtu=9000))
@@ -237,8 +237,8 @@ async def test_what_a_newer_version_said_of_this_host_stays_when_this_one_is_put
 async def test_two_clones_do_not_contradict_each_other_for_ever(cluster):
     def twin(counter):
         facts = HostFacts("h", bytes((192, 0, 2, 9)), 4789, 1500)
-        item = Item(Kind.HOST, ME, Version(0, 2 * cluster.wall_ms() + counter, ME), facts)
-        cluster.node._take(item, PEER, cluster.now())
+        item = Item(Kind.HOST, ME, Version(0, 2 * cluster.clock.wall_ms() + counter, ME), facts)
+        cluster.node._take(item, PEER, cluster.clock.now())
         cluster.gossip.pump()
         return item
 
@@ -246,7 +246,7 @@ async def test_two_clones_do_not_contradict_each_other_for_ever(cluster):
     await trio.sleep(0.1)
     assert cluster.store.get(Kind.HOST, ME).body == FACTS, "an older life's, as far as is known"
     cluster.alarms.report(CLONED("copied"))
-    cluster.node.swim._own.clone_heard_at = cluster.now()
+    cluster.node.swim._own.clone_heard_at = cluster.clock.now()
     last = twin(9)
     await trio.sleep(0.1)
     await cluster.features.hosts.own_record.uphold()
@@ -281,7 +281,7 @@ async def test_a_host_that_lost_its_disk_does_not_take_its_floor_back(cluster):
     (raised,) = peer.collect(ME)
     peer.merge(raised)
     assert peer.merge(cluster.store.get(Kind.HOST, ME)) == []
-    cluster.node._take(raised, PEER, cluster.now())
+    cluster.node._take(raised, PEER, cluster.clock.now())
     cluster.gossip.pump()
     await trio.testing.wait_all_tasks_blocked()
     await cluster.disk.flush()
@@ -292,16 +292,16 @@ async def test_a_host_that_lost_its_disk_does_not_take_its_floor_back(cluster):
 
 async def attached_below_the_floor(cluster):
     """Attach an endpoint, then hear from a peer of a floor that this host had before it was rolled back."""
-    id_, version = b"e" * 16, Version(cluster.wall_ms(), 0, ME)
+    id_, version = b"e" * 16, Version(cluster.clock.wall_ms(), 0, ME)
     endpoint = Endpoint(b"n" * 16, ME, "web", 5, (bytes((10, 1, 0, 5)),), b"\2" + bytes(5), "eth0")
-    written = Item(Kind.ENDPOINT, id_, version, endpoint, origin=ME, seq=cluster.next_seq())
+    written = Item(Kind.ENDPOINT, id_, version, endpoint, origin=ME, seq=cluster.writer.next_seq())
     plugged = Item(Kind.ATTACHMENT, id_, version, Attachment("b", 7, "", "eth0", "mh1", "mp1"))
-    await cluster.commit([written, plugged])
+    await cluster.writer.commit([written, plugged])
     facts = cluster.store.get(Kind.HOST, ME)
     raised = msgspec.structs.replace(
         facts, version=facts.version._replace(incarnation=500), body=msgspec.structs.replace(FACTS, floor=500)
     )
-    cluster.node._take(raised, PEER, cluster.now())
+    cluster.node._take(raised, PEER, cluster.clock.now())
     cluster.gossip.pump()
     assert cluster.store.get(Kind.ENDPOINT, id_) is None
     assert cluster.endpoints[id_] == endpoint, "until it is written anew, it stays in the kernel"
@@ -315,7 +315,7 @@ async def test_what_a_rolled_back_host_attached_before_it_heard_of_its_floor_liv
     written = await attached_below_the_floor(cluster)
     later = msgspec.structs.replace(written, version=written.version._replace(counter=1), seq=501)
     if known:
-        cluster.node._take(later, PEER, cluster.now())
+        cluster.node._take(later, PEER, cluster.clock.now())
         cluster.gossip.pump()
     await cluster.features.endpoints.voided.revive()
     assert not cluster.features.endpoints.voided.records
@@ -328,7 +328,7 @@ async def test_what_was_detached_before_a_rolled_back_host_had_learnt_its_floor_
     cluster,
 ):
     written = await attached_below_the_floor(cluster)
-    await cluster.commit([], [Key(Kind.ATTACHMENT, written.id)])
+    await cluster.writer.commit([], [Key(Kind.ATTACHMENT, written.id)])
     await cluster.features.endpoints.voided.revive()
     assert not cluster.features.endpoints.voided.records
     assert 5 not in cluster.usage.of(written.body.network).holders
@@ -341,7 +341,7 @@ async def test_a_port_is_taken_by_an_endpoint_of_this_host_and_not_by_anothers(c
     for host in (PEER, ME):
         said = msgspec.structs.replace(body, host=host)
         cluster.node.put(
-            [Item(Kind.ENDPOINT, host, Version(1, 0, host), said, origin=host, seq=1)], cluster.now()
+            [Item(Kind.ENDPOINT, host, Version(1, 0, host), said, origin=host, seq=1)], cluster.clock.now()
         )
     cluster.gossip.pump()
     assert cluster.endpoints.keys() == {ME, PEER}
@@ -351,7 +351,7 @@ async def test_a_port_is_taken_by_an_endpoint_of_this_host_and_not_by_anothers(c
 async def test_a_host_is_called_by_its_id_once_another_has_its_name(cluster):
     for host, shown in ((PEER, "p"), (OTHER, PEER.hex()[:8])):
         facts = MemberFacts("p", Address("192.0.2.2", host[0]).packed, 7947, host)
-        cluster.node._take(Item(Kind.MEMBER, host, Version(1, 0, host), facts), None, cluster.now())
+        cluster.node._take(Item(Kind.MEMBER, host, Version(1, 0, host), facts), None, cluster.clock.now())
         cluster.gossip.pump()
         assert cluster.host_name(PEER) == shown
 
@@ -360,7 +360,7 @@ async def test_a_token_names_this_host_and_living_ones(cluster):
     for number, rank in enumerate((Rank.FAILED, Rank.LEFT, Rank.ALIVE, Rank.FAILED, Rank.ALIVE, Rank.ALIVE)):
         host, address = bytes([number]) * 16, bytes((192, 0, 2, 10 + number))
         facts = MemberFacts(f"h{number}", address, 7947, host)
-        cluster.node.put([Item(Kind.MEMBER, host, Version(1, rank, host), facts)], cluster.now())
+        cluster.node.put([Item(Kind.MEMBER, host, Version(1, rank, host), facts)], cluster.clock.now())
     assert [seed.host for seed in seeds(cluster)] == ["192.0.2.1", "192.0.2.12", "192.0.2.14"]
 
 
@@ -370,7 +370,7 @@ async def test_a_record_that_peers_would_refuse_is_not_written(cluster):
     version = before.version._replace(counter=before.version.counter + 1)
     facts = msgspec.structs.replace(FACTS, vtep=bytes(5))
     with pytest.raises(WireError):
-        await cluster.commit([before, msgspec.structs.replace(before, version=version, body=facts)])
+        await cluster.writer.commit([before, msgspec.structs.replace(before, version=version, body=facts)])
     assert cluster.store.get(Kind.HOST, ME) == before
 
 
@@ -401,7 +401,7 @@ async def test_a_leave_gives_up_on_an_attach_that_does_not_end_with_nothing_rele
         pytest.raises(Unavailable, match="nothing was released"),
     ):
         await leave.leave(cluster, cluster.features.endpoints.ctx)
-    assert cluster.allocation_stopped == ""
+    assert cluster.alarms.allocation_stopped == ""
 
 
 async def test_a_leave_that_fails_leaves_a_host_that_works(cluster, monkeypatch):
@@ -412,4 +412,4 @@ async def test_a_leave_that_fails_leaves_a_host_that_works(cluster, monkeypatch)
     monkeypatch.setattr(leave, "detach_all", refuse)
     with pytest.raises(Unavailable):
         await leave.leave(cluster, cluster.features.endpoints.ctx)
-    assert cluster.allocation_stopped == ""
+    assert cluster.alarms.allocation_stopped == ""

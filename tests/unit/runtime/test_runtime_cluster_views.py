@@ -44,13 +44,13 @@ async def told(cluster, monkeypatch):
     """What the reconciler is told has changed. No feature acts in the background."""
     found = Steps(monkeypatch)
     cluster.reconciler.changed = lambda *what: found.append(what)
-    cluster.background = lambda *_: None
+    cluster.tasks.background = lambda *_: None
     return found
 
 
 def hear(cluster, *items):
     for item in items:
-        cluster.node.take_fetched(item, PEER, cluster.now())
+        cluster.node.take_fetched(item, PEER, cluster.clock.now())
         cluster.gossip.pump()
 
 
@@ -74,9 +74,9 @@ async def test_networks_endpoints_and_bridges_are_marked_for_the_kernel_as_they_
     for seq, (body, networks) in enumerate(lives, 1):
         hear(cluster, record(Kind.ENDPOINT, ID, body, seq, dead=seq == 3, origin=PEER, seq=seq))
         assert sorted(told.take()) == [(network, ID) for network in networks]
-    await cluster.commit([record(Kind.LOCAL_BRIDGE, RED, Bridge("lan", bytes(6)))])
+    await cluster.writer.commit([record(Kind.LOCAL_BRIDGE, RED, Bridge("lan", bytes(6)))])
     assert cluster.view().bridges == {RED: Bridge("lan", bytes(6))}
-    await cluster.commit([], [Key(Kind.LOCAL_BRIDGE, RED)])
+    await cluster.writer.commit([], [Key(Kind.LOCAL_BRIDGE, RED)])
     assert (told, cluster.bridges) == ([(RED, None)] * 2, {})
 
 
@@ -177,13 +177,13 @@ async def test_the_tunnel_is_for_encrypted_networks_here_and_behind_nat_calls_th
 
 
 async def test_a_commit_is_written_once_before_the_store_has_it_also_when_its_caller_is_cancelled(cluster):
-    await cluster.on_disk()
+    await cluster.writer.on_disk()
     item, written = record(Kind.NETWORK, NET, BLUE), []
     cluster.journal.append = lambda entries: written.append((entries, NET in cluster.networks))
     with trio.move_on_after(0):
-        await cluster.commit([item])
+        await cluster.writer.commit([item])
     assert NET in cluster.networks
-    await cluster.on_disk()
+    await cluster.writer.on_disk()
     assert written == [([cluster.node.authority.sign(item)], False)]
 
 
@@ -191,11 +191,11 @@ async def test_features_hear_of_a_key_that_is_dropped_and_the_endpoint_keeps_its
     cluster, monkeypatch
 ):
     plugged = record(Kind.ATTACHMENT, ID, Attachment("b", 7, "", "eth0", "mh1", "mp1"))
-    await cluster.commit([plugged, record(Kind.LOCAL_ENDPOINT, ID, endpoint(5, ME))])
-    await cluster.commit([record(Kind.LOCAL_ENDPOINT, ID, replace(endpoint(5, ME), name="new"), 1)])
+    await cluster.writer.commit([plugged, record(Kind.LOCAL_ENDPOINT, ID, endpoint(5, ME))])
+    await cluster.writer.commit([record(Kind.LOCAL_ENDPOINT, ID, replace(endpoint(5, ME), name="new"), 1)])
     steps = Steps(monkeypatch)
     steps.skip("names", cluster.features.dns.resolver, "forget")
-    await cluster.commit([], [plugged.key])
+    await cluster.writer.commit([], [plugged.key])
     assert (steps, cluster.usage.of(NET).holders[5], cluster.features.endpoints.voided.records) == (
         ["names"],
         (ID,),
@@ -219,16 +219,16 @@ async def test_another_hosts_endpoint_that_its_floor_makes_void_is_not_kept(clus
 
 async def test_tombstones_go_in_two_steps_whose_numbers_no_attach_gets_meanwhile(cluster, told):
     bodies = [endpoint(0, ME), endpoint(1, ME), *(Released(NET, n) for n in range(2, TOMBSTONES_MIN + 3))]
-    await cluster.commit(
+    await cluster.writer.commit(
         [
-            Item(Kind.ENDPOINT, body.index.to_bytes(16), Version(1, 0, ME), body, body.index > 1, ME, cluster.next_seq())
+            Item(Kind.ENDPOINT, body.index.to_bytes(16), Version(1, 0, ME), body, body.index > 1, ME, cluster.writer.next_seq())
             for body in bodies
         ]
     )  # fmt: skip
     meanwhile = []
-    cluster.journal.append = lambda _: meanwhile.append(cluster.next_seq())
+    cluster.journal.append = lambda _: meanwhile.append(cluster.writer.next_seq())
     for _ in range(2):
-        await cluster.collect_tombstones()
+        await cluster.writer.collect_tombstones()
     assert (sorted(item.seq for item in cluster.store.all(Kind.ENDPOINT)), meanwhile) == ([68, 69], [70, 71])
 
 
@@ -241,11 +241,11 @@ async def test_a_hosts_record_overrules_an_equal_one_that_another_wrote(cluster,
 @pytest.mark.parametrize(("host", "from_peer"), [(ME, True), (ME, False), (OTHER, True)])
 async def test_a_host_defends_its_record_only_when_a_peer_sends_another_version(cluster, host, from_peer):
     started, item = [], Item(Kind.HOST, host, Version(7, 2**60, OTHER), FACTS)
-    cluster.background = lambda job, *_: started.append(job)
+    cluster.tasks.background = lambda job, *_: started.append(job)
     if from_peer:
         hear(cluster, item)
     else:
-        await cluster.commit([item])
+        await cluster.writer.commit([item])
     assert (cluster.features.hosts.own_record.uphold in started) == (host == ME and from_peer)
 
 
@@ -261,7 +261,7 @@ async def test_messages_leave_at_once(cluster, monkeypatch):
     steps = Steps(monkeypatch)
     steps.skip("queue", cluster.node, "send")
     steps.skip("send", cluster.gossip, "pump")
-    cluster.send(PEER, [Nack(1), Done()])
+    cluster.peers.send(PEER, [Nack(1), Done()])
     assert (steps, steps.args["queue"]) == (["queue", "send"], (PEER, Nack(1), Done()))
 
 
@@ -278,20 +278,20 @@ async def test_behind_nat_all_hosts_on_all_encrypted_networks_here_are_called(cl
 
 
 async def test_all_items_and_keys_of_a_commit_are_one_record(cluster, told):
-    await cluster.on_disk()
+    await cluster.writer.on_disk()
     bridges = [record(Kind.LOCAL_BRIDGE, id_, Bridge(chr(id_[0]), bytes(6))) for id_ in (NET, RED, ID)]
     keys = [item.key for item in bridges[:2]]
     cluster.journal.append = (written := []).append
-    await cluster.commit(bridges[:2])
-    await cluster.commit(bridges[2:], keys)
-    await cluster.on_disk()
+    await cluster.writer.commit(bridges[:2])
+    await cluster.writer.commit(bridges[2:], keys)
+    await cluster.writer.on_disk()
     assert (written, [*cluster.bridges]) == ([bridges[:2], [bridges[2], *keys]], [ID])
 
 
 async def test_all_endpoints_here_that_the_own_floor_made_void_are_written_anew(cluster, told):
     for n, id_ in enumerate((ID, RED), 1):
         plugged = record(Kind.ATTACHMENT, id_, Attachment("b", n, "", "eth0", f"mh{n}", f"mp{n}"))
-        await cluster.commit([plugged, record(Kind.ENDPOINT, id_, endpoint(n, ME), origin=ME, seq=n)])
+        await cluster.writer.commit([plugged, record(Kind.ENDPOINT, id_, endpoint(n, ME), origin=ME, seq=n)])
     hear(
         cluster, Item(Kind.HOST, ME, Version(500, 0, ME), raised := replace(FACTS, floor=500, rest=("new",)))
     )
@@ -318,7 +318,7 @@ async def test_each_host_whose_rows_age_is_told_of_once(cluster, told, mock_cloc
 
 
 async def test_a_host_that_has_left_still_counts_itself_as_alive(cluster):
-    cluster.node.leave(cluster.now())
+    cluster.node.leave(cluster.clock.now())
     assert cluster.alive() == [ME]
 
 

@@ -53,7 +53,7 @@ async def test_a_command_proceeds_if_the_wait_is_too_long_or_the_arbiter_is_sile
     spans = []
     async with arbiter.features.networks.cluster_lock.held("apply"):
         await hold(other, 0, spans, wait_s=2)
-        other.streams.silent.add(arbiter.me)
+        other.peers.streams.silent.add(arbiter.me)
         await hold(other, 0, spans)
     assert 2 <= spans[0][0] == spans[1][0] < LEASE_S
 

@@ -91,7 +91,7 @@ async def test_an_endpoint_that_another_host_has_by_now_has_moved(cluster):
     known(cluster)
     for seq, host in enumerate((PEER, PEER, ME), 1):
         item = Item(Kind.ENDPOINT, b"e" * 16, Version(seq, 0, host), endpoint(1, host), origin=host, seq=seq)
-        cluster.node.put([item], cluster.now())
+        cluster.node.put([item], cluster.clock.now())
         cluster.gossip.pump()
     added, moved = events(cluster)
     assert (added["kind"], added["host"]) == ("endpoint-added", "p")
@@ -102,7 +102,7 @@ async def test_a_network_that_waits_for_its_last_endpoint_to_go_was_not_updated(
     network = Network("blue", "bridge", (Subnet("10.1.0.0/24", "10.1.0.1"),))
     labelled = msgspec.structs.replace(network, labels={"a": "b"})
     for counter, body in enumerate((network, labelled, msgspec.structs.replace(labelled, removing=True))):
-        await cluster.commit([Item(Kind.LOCAL_NETWORK, NET, Version(0, counter, ME), body)])
+        await cluster.writer.commit([Item(Kind.LOCAL_NETWORK, NET, Version(0, counter, ME), body)])
     assert [event["kind"] for event in events(cluster)] == ["network-created", "network-updated"]
 
 

@@ -222,7 +222,7 @@ async def test_any_host_drains_and_undrains_a_backend(autojump_clock, monkeypatc
 
 async def test_draining_fails_if_the_backends_host_is_down_or_too_old(autojump_clock, monkeypatch):
     async with running(monkeypatch) as site:
-        site.one.streams.silent.add(site.two.me)
+        site.one.peers.streams.silent.add(site.two.me)
         with pytest.raises(Unavailable, match="host host2 does not answer"):
             await drain.set_draining(
                 site.one,

@@ -150,7 +150,7 @@ async def test_the_grants_alone_keep_every_host_from_assigning_the_address(world
     for host in world.hosts:
         (space,) = Layout.of(networks.resolve(host, "blue")).spaces
         with pytest.raises(Unavailable):
-            choose(space, host.grants, Usage(), host.me, host.now(), want=made.index)
+            choose(space, host.grants, Usage(), host.me, host.clock.now(), want=made.index)
 
 
 @pytest.mark.parametrize("name", ["blue", "local"])
@@ -253,7 +253,7 @@ async def test_a_bridge_networks_service_moves_if_an_earlier_version_assigned_it
     (record,) = one.store.all(Kind.LOCAL_SERVICE)
     await manage.remove(one.features.services.ctx, "web")
     await attach(one, ask("local", ips=(text_ip(made.ips[0]),)))
-    await one.commit([record])
+    await one.writer.commit([record])
     await manage.tidy_local(one.features.services.ctx)
     (moved,) = services(one)
     assert moved.ips != made.ips

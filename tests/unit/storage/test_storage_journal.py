@@ -367,7 +367,7 @@ async def test_nobody_waits_for_a_writer_that_has_ended(tmp_path, monkeypatch):
         append(entries)
 
     async def commit(number):
-        with trio.move_on_after(10, shield=True):  # as Cluster.commit, but for the bound
+        with trio.move_on_after(10, shield=True):  # as RecordWriter.commit, but for the bound
             try:
                 await writer.commit([item(number)])
                 told.append(f"{number} is written")

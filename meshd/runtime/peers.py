@@ -1,0 +1,33 @@
+"""How a feature reaches the other hosts: datagrams, and queries over TCP (hosts/queries.py)."""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+
+import trio
+
+from meshd.messages import Message
+from meshd.model import Address, HostId
+from meshd.runtime.gossip import Gossip
+from meshd.runtime.query import Handler
+from meshd.runtime.streams import Streams
+from meshd.runtime.tables import Tables
+
+
+@dataclass
+class Peers:
+    """This host's connections to the other hosts."""
+
+    tables: Tables  # names the hosts in errors
+    gossip: Gossip
+    streams: Streams
+    handlers: Mapping[str, Handler]  # the queries that this host answers, by name
+    query_streams: trio.CapacityLimiter  # limits the streams that queries use at one time
+
+    def address_of(self, host: HostId) -> Address | None:
+        """Return the address of a host's gossip port, or None if it is not known."""
+        return self.gossip.node.address_of(host)
+
+    def send(self, to: HostId, messages: Sequence[Message]) -> None:
+        """Send messages to one host, in this order."""
+        self.gossip.node.send(to, *messages, now=self.gossip.now())
+        self.gossip.pump()
