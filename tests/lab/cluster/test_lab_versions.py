@@ -92,9 +92,9 @@ async def ensure_bridge(cluster):
     await _ensure_bridge(cluster)
     for kind in ({POLICY}, {OWN_POLICY}):
         if cluster.store.get(kind, cluster.me) is None:
-            await cluster.commit([Item(kind, cluster.me, Version(0, 1, cluster.me), Policy("new"))])
+            await cluster.writer.commit([Item(kind, cluster.me, Version(0, 1, cluster.me), Policy("new"))])
     for host in set(cluster.alive()) - {{cluster.me}}:
-        cluster.send(host, [Poke("hello")])
+        cluster.peers.send(host, [Poke("hello")])
 """,
 }
 

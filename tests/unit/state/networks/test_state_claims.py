@@ -25,7 +25,7 @@ async def test_a_subnet_that_was_added_stays_taken_when_the_networks_record_chan
     for counter, item in enumerate((root, network, grant_item(opening), labelled)):
         if isinstance(item, Network):
             item = Item(Kind.NETWORK, NET, Version(0, counter, PEER), item)
-        cluster.node._take(item, PEER, cluster.now())
+        cluster.node._take(item, PEER, cluster.clock.now())
         cluster.gossip.pump()
     both = ["10.1.0.0/24", "10.2.0.0/24"]
     assert [subnet.cidr for subnet in cluster.claims[NET].subnets] == both
