@@ -25,7 +25,7 @@ from meshd.feature import Feature
 from meshd.messages import RowsAsk, RowsTold
 from meshd.model import Endpoint, Kind, Network, NetworkId
 from meshd.networks.removal import on_endpoint_gone
-from meshd.node.core import ROLLED_BACK
+from meshd.node.sync_status import ROLLED_BACK
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.hooks import Hooks, Job
 from meshd.runtime.reports import DevicesCutOff

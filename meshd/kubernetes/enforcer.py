@@ -178,7 +178,7 @@ class PodEnforcer:
         try:
             await trio.to_thread.run_sync(write)
         except StateError as error:
-            raise Unavailable(error.what.replace("was started", "was changed"), error.hint) from None
+            raise Unavailable(f"{error.cause}; nothing was changed", error.hint) from None
 
     def _start(self) -> None:
         entries, self.since = self._saved.read(), self._cluster.clock.now()

@@ -71,9 +71,6 @@ from meshd.node.ringkeys import FOUNDING, RingKeys
 from meshd.node.sender import Sender
 from meshd.node.survey import Survey
 from meshd.node.sync import SyncSession
-from meshd.node.sync_status import ALONE_S as ALONE_S
-from meshd.node.sync_status import RELEARNT as RELEARNT
-from meshd.node.sync_status import ROLLED_BACK as ROLLED_BACK
 from meshd.node.sync_status import SyncStatus
 from meshd.node.warden import Warden
 from meshd.state.store import Store
@@ -419,10 +416,6 @@ class Node:
     def agreed_at(self) -> float:
         """When this host last had all of a peer's records: their digests matched, or a sync succeeded."""
         return self.anti_entropy.agreed_at
-
-    @agreed_at.setter
-    def agreed_at(self, at: float) -> None:
-        self.anti_entropy.agreed_at = at
 
     def _sync_with_member(self, member: Member, now: float) -> bool:
         return self.anti_entropy.request_sync(member.id, member.address, now)

@@ -13,7 +13,7 @@ from meshd.endpoints.request import AttachRequest, Netns
 from meshd.hosts import ownaddress
 from meshd.model import HostFacts, Item, Kind, Version, text_ip
 from meshd.networks import networks
-from meshd.node.core import ALONE_S
+from meshd.node.sync_status import ALONE_S
 from meshd.plan.objects import PeerDevice
 from meshd.state.networks.request import NetworkRequest
 from tests.support.server import PEER, Server

@@ -23,7 +23,7 @@ from meshd.kernel.netlink.watch import KernelEvent
 from meshd.messages import Query
 from meshd.model import Address, Endpoint, Forgotten, HostFacts, Kind, MemberFacts
 from meshd.node import Node, Trust
-from meshd.node.core import ALONE_S
+from meshd.node.sync_status import ALONE_S
 from meshd.plan import names
 from meshd.plan.changes.flapping import FIGHT_REPAIRS_PER_MIN
 from meshd.plan.objects import Chain

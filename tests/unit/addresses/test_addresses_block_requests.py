@@ -14,7 +14,7 @@ from meshd.errors import Conflict, Unavailable
 from meshd.messages import BlockAnswer, BlockAsk, Held, Hold, News, SubnetAsk
 from meshd.model import NO_PARENT, Confirmed, Grant, Item, Kind, Released, Version
 from meshd.networks.grant_requests import GrantRequests
-from meshd.node.core import ROLLED_BACK
+from meshd.node.sync_status import ROLLED_BACK
 from meshd.state.addresses.grants import grant_item
 from meshd.state.addresses.singles import filed
 from tests.support.world import attach

@@ -19,7 +19,7 @@ from meshd.messages import BlockAnswer, BlockAsk, Held, Hold, News
 from meshd.model import NO_PARENT, Grant, Item, Kind, Network, Released, Subnet, Version
 from meshd.networks.networks import create_network
 from meshd.node import Received
-from meshd.node.core import ROLLED_BACK
+from meshd.node.sync_status import ROLLED_BACK
 from meshd.state.addresses.grants import grant_id, grant_item
 from meshd.state.addresses.singles import singles_of
 from meshd.state.networks.request import NetworkRequest

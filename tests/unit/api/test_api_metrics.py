@@ -64,7 +64,7 @@ async def test_each_figure_comes_from_its_own_source():
         here.alarms.report(AlarmKind(code)("broken", subject=subject))
     here.gossip.send_errors, here.features.events.event_log.fights, here.disk.bytes = 11, 12, 0
     here.node.counters.update({"Ping": 5, "refused tag": 14, "refused replay": 15})
-    here.node.agreed_at = 987
+    here.node.anti_entropy.agreed_at = 987
     samples = page(here)[1]
     del samples["meshd_networks",]
     assert {key: value for key, value in samples.items() if value} == {
@@ -82,7 +82,7 @@ async def test_each_figure_comes_from_its_own_source():
 @pytest.mark.parametrize(("hosts", "ago_s"), [(1, 100), (2, -1)])
 def test_a_host_that_is_alone_or_has_just_agreed_does_not_disagree(hosts, ago_s):
     here = World(hosts).hosts[0]
-    here.node.agreed_at = here.clock.now() - ago_s
+    here.node.anti_entropy.agreed_at = here.clock.now() - ago_s
     assert page(here)[1]["meshd_disagreement_seconds",] == 0
 
 

@@ -70,7 +70,7 @@ def test_failed_hosts_are_named_in_order_and_the_first_is_to_be_pinged():
 )  # fmt: skip
 def test_a_minute_without_agreement_is_a_warning(hosts, ago_s, line):
     here = World(hosts).hosts[0]
-    here.node.agreed_at = here.clock.now() - ago_s
+    here.node.anti_entropy.agreed_at = here.clock.now() - ago_s
     assert doctor.agreement(here) == Finding("agreement", *line)
 
 

@@ -20,7 +20,7 @@ from meshd.model import Item, Kind, Removed, Version, text_ip, text_mac
 from meshd.networks import networks
 from meshd.networks.ensure import ensure_network
 from meshd.networks.update import NetworkUpdate, update_network
-from meshd.node.core import ALONE_S
+from meshd.node.sync_status import ALONE_S
 from meshd.plan import names
 from meshd.state.networks.request import NetworkRequest
 from tests.support.lost_records import BLUE, THERE, host, in_sync, lose_endpoint, lose_network

@@ -13,7 +13,7 @@ from meshd.model import Kind
 from meshd.networks.networks import create_network
 from meshd.networks.removal import remove_network
 from meshd.networks.update import NetworkUpdate, update_network
-from meshd.node.core import ALONE_S
+from meshd.node.sync_status import ALONE_S
 from meshd.plan.desired import desired
 from meshd.runtime.reconcile.schedule import DELETIONS_ASKED_S
 from meshd.state.networks.request import NetworkRequest

@@ -12,7 +12,7 @@ from meshd.feeds.feature import CONTESTED
 from meshd.http.errors import WrongMethod
 from meshd.http.exchange import Request
 from meshd.model import Kind, text_id, text_ip
-from meshd.node.core import ROLLED_BACK
+from meshd.node.sync_status import ROLLED_BACK
 from meshd.services import drain, labelspec, manage, records, spec
 from meshd.services.spec import ServiceRequest, ServiceUpdate
 from tests.support.attaching import ask, made

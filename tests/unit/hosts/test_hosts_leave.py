@@ -286,10 +286,10 @@ async def test_a_successor_that_was_cut_off_takes_over_once_it_has_heard_what_wa
     record = Item(Kind.FORGOTTEN, one.me, Version(0, 1, taker.me), Forgotten("host1", "host3"))
     successor.take(record)
     successor.sees(taker, Rank.ALIVE)  # the partition ends, but they have not compared their records yet
-    successor.node.agreed_at = 0.0
+    successor.node.anti_entropy.agreed_at = 0.0
     await take_over(successor)
     world.heal()
-    successor.node.agreed_at = successor.clock.now() + 1
+    successor.node.anti_entropy.agreed_at = successor.clock.now() + 1
     await take_over(successor)
     for host in (successor, taker):
         assert host.grants.quarantined(network) == []

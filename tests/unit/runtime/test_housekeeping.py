@@ -15,7 +15,7 @@ from meshd.errors import KernelError
 from meshd.hosts.health import shut
 from meshd.model import Item, Kind, Rank, Version
 from meshd.networks import networks
-from meshd.node.core import ALONE_S
+from meshd.node.sync_status import ALONE_S
 from meshd.runtime.hooks import Job
 from meshd.state.networks.request import NetworkRequest
 from tests.support.cluster import BOOT

@@ -33,7 +33,7 @@ from meshd.model import (
 )
 from meshd.networks import networks
 from meshd.node import Received
-from meshd.node.core import RELEARNT, ROLLED_BACK
+from meshd.node.sync_status import RELEARNT, ROLLED_BACK
 from meshd.plan.publish import Publication
 from meshd.state.addresses.blocks import genesis
 from meshd.state.addresses.grants import grant_item
