@@ -80,6 +80,8 @@ def _note(key, outcome):
 
 def _recorded(command, diagnose):
     async def recorded(context, request):
+        if VARIABLE not in os.environ:  # a lab outside tests/lab/advice
+            return await diagnose(context, request)
         recording = {"command": command, "request": request, **_state(context), "asked": {}}
         token = _current.set(recording)
         try:

@@ -28,7 +28,7 @@ def way_out(family):
 
 def advice(site, pattern):
     def printed():
-        return re.findall(f"accept rules for meshd's bridges .*{pattern}", site.host.meshctl("status").stdout)
+        return re.findall(f"accepts for our bridges .*{pattern}", site.host.meshctl("status").stdout)
 
     wait_for(f"status says {pattern}", NOTICED_S, printed)
     return printed()[0]
@@ -36,7 +36,7 @@ def advice(site, pattern):
 
 def recovers(site, family):
     wait_for("traffic flows", NOTICED_S, lambda: site.flows(way_out(family)))
-    wait_for("the alarm ends", NOTICED_S, lambda: "accept rules" not in site.host.meshctl("status").stdout)
+    wait_for("the alarm ends", NOTICED_S, lambda: "accepts" not in site.host.meshctl("status").stdout)
 
 
 def test_the_printed_commands_open_ip6tables_legacy(site):
