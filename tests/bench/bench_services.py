@@ -561,6 +561,7 @@ def endings(stack, options):
     for _ in range(options.rounds):
         backend = site.attach(victim, "web")
         measure("container ended", site.hosts, backend, partial(end_container, backend, site.serve(backend)))
+        call(victim, "DELETE", f"/v1/endpoints/{backend.id}")
     site.serve(backend := site.attach(victim, "web"))
     for _ in range(options.rounds):
         for what, packets in (("VXLAN blocked", "udp dport 4789"), ("link cut", "")):
