@@ -56,6 +56,9 @@ class NarrowPaths:
         self._whole_only: set[HostId] = set()  # the peers among those whose paths drop IP fragments
         self._used: set[NetworkId] = set()  # the networks that were in use here in the last round
         self._programmed = True  # whether the kernel may have routes; an earlier daemon may have left some
+        # Whether this host has sent itself an error about a connection to its own published port. The socket
+        # ignores the new path MTU until the kernel drops its cached routes.
+        self._stale_sockets = False
         self._ended = False
 
     def path_changed(self, event: PathChanged) -> None:
@@ -126,8 +129,9 @@ class NarrowPaths:
 
     def received(self, errors: Iterable[bytes]) -> None:
         """Note ICMP errors that say that a packet was too large. Each starts with its IP header."""
-        peers = {facts.vtep: host for host, facts in self._cluster.hosts.items()}
+        me, peers = self._cluster.me, {facts.vtep: host for host, facts in self._cluster.hosts.items()}
         for sender, destination in map(_addresses, errors):
+            self._stale_sockets |= sender == destination and peers.get(sender, me) == me
             if (host := peers.get(destination)) is not None:
                 self._reported[host] = self._reported.get(host, False) or sender == destination
                 self._wake.set()
@@ -232,8 +236,10 @@ class NarrowPaths:
         filtered, known = {*self._used} if limited else set(), [*cluster.networks]
         devices = {wireguard, *(name(id_) for id_ in known for name in (names.bridge, names.host))}
 
+        refresh, self._stale_sockets = self._stale_sockets, False
+
         def write() -> None:
-            kernel.tunnel_routes.ensure(own, mtus, ports)
+            kernel.tunnel_routes.ensure(own, mtus, ports, refresh)
             kernel.tunnel_routes.limit(routes, devices)
             kernel.second_pass(filtered, known)
 

@@ -21,8 +21,7 @@ real sizes. They report a packet that will be lost without an error, and the dae
 (hosts/pathlimits.py). A rule cannot make the kernel do so, because it may not clear the more-fragments bit.
 
 The host's own IPv4 packets keep their route, so that the kernel notes the MTU there and fragments the next
-one. Errors do not help a process that calls a published port, because sockets do not reliably learn a path
-MTU to a local address. For the same reason, ``called_own_port`` lets such TCP packets be fragmented.
+one. The VXLAN device's error does not help a process that sends UDP to a published port of its own host.
 """
 
 from meshd.config import MTU_MIN_V6
@@ -35,9 +34,9 @@ HEADER_BYTES = {4: 40, 6: 60}  # the IP and TCP headers without options, by IP v
 
 OVERSIZED = "oversized"  # the NFLOG prefix of the packets that need an ICMP error from the daemon
 
-SECOND_PASS, SECOND_PASS_MASK = 0x0500_0000, 0x0700_0000
+SECOND_PASS, SECOND_PASS_MASK = 0x0050_0000, 0x0070_0000
 """The packet mark of a frame between its two passes through the bridge."""
-STAYS_BRIDGED = 0x0600_0000
+STAYS_BRIDGED = 0x0060_0000
 """The mark of an IPv4 fragment that services must not have the host route (hosts/pathlimits.py says why).
 
 Conntrack may then see only the replies, which it accepts for UDP.
@@ -100,13 +99,6 @@ meta mark set meta mark & {_OTHER_BITS:#x} | {STAYS_BRIDGED:#x}
 	}}
 """
 
-_OWN_CONNECTIONS = """\
-	chain m_called_own_port {
-		type filter hook output priority mangle; policy accept;
-		oif "lo" ip protocol tcp ct status dnat ip frag-off 0x4000 ip frag-off set 0
-	}
-"""
-
 
 def ruleset(log_group: int) -> Ruleset:
     """Create the ruleset. Its sets are keyed by the MACs behind narrow paths."""
@@ -120,7 +112,7 @@ def ruleset(log_group: int) -> Ruleset:
     return Ruleset(
         "clamp",
         sets,
-        {"bridge": _CHAINS.replace("GROUP", str(log_group)), "ip": _OWN_CONNECTIONS},
+        {"bridge": _CHAINS.replace("GROUP", str(log_group))},
         from_records=False,
     )
 

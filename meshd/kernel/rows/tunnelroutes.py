@@ -70,11 +70,18 @@ class TunnelRoutes:
         entries = self._look_up(source, limited, RTM_F_FIB_MATCH)
         return {peer: limited[peer] for peer, entry in entries.items() if _mtu(entry) != limited[peer]}
 
-    def ensure(self, source: bytes, mtus: Mapping[bytes, int], source_ports: Iterable[int] = ()) -> None:
+    def ensure(
+        self,
+        source: bytes,
+        mtus: Mapping[bytes, int],
+        source_ports: Iterable[int] = (),
+        refresh: bool = False,
+    ) -> None:
         """Give the tunnels to these peers these MTUs, and delete all other routes.
 
         VXLAN packets use the routes, and so do datagrams from ``source_ports``. A smaller MTU on the host's
-        own route is kept. A peer gets no route if the host has none to it.
+        own route is kept. A peer gets no route if the host has none to it. ``refresh`` also makes IPv4
+        sockets look up their routes again.
         """
         held = {route.ip: route for route in self._read()}
         entries = self._look_up(source, mtus, RTM_F_FIB_MATCH)
@@ -95,6 +102,9 @@ class TunnelRoutes:
         kept = set() if ways.keys() - held.keys() else found & wanted_rules
         requests += [self._rule(rules.RTM_DELRULE, rule) for rule in found - kept]
         requests += [self._rule(rules.RTM_NEWRULE, rule) for rule in wanted_rules - kept]
+        if refresh:  # any change of the rules does that, even one that is undone at once
+            brief = (socket.AF_INET, _PORTS.pack(1, 1), _PORTS.pack(1, 1))
+            requests += [self._rule(kind, brief) for kind in (rules.RTM_NEWRULE, rules.RTM_DELRULE)]
         failures.check("route that sets a tunnel's MTU", self._link.transact(requests), _IGNORED)
 
     def limited(self) -> dict[Route, int]:

@@ -49,7 +49,7 @@ async def test_only_networks_in_use_on_this_host_make_a_path_narrow():
     host, other = World(2).hosts
     written = []
     host.kernel.tunnel_routes = SimpleNamespace(
-        learned=lambda *_: {}, limit=lambda *_: None, ensure=lambda _, mtus, __: written.append(mtus)
+        learned=lambda *_: {}, limit=lambda *_: None, ensure=lambda _, mtus, *__: written.append(mtus)
     )
     host.kernel.second_pass = lambda *_: None
     host.node.paths[other.me] = Path(other.me, 1400, 1500)
