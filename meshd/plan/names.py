@@ -48,8 +48,11 @@ RETURN_MARK, RETURN_MASK = 0x0800_0000, 0x0800_FFFF
 The low 16 bits stand for the network. The mask ignores the bits that other programs usually add.
 """
 
-ACCESS_MARKS, ACCESS_BITS = range(0x8000_0000, 0x9000_0000, 0x0100_0000), 0x8F00_0000
-"""The packet marks that stand for a --host-access network's bridge (services/ports/hostaccess.py)."""
+ACCESS_MARKS, ACCESS_BITS = (0x8000_0000, 0x8100_0000, 0x8800_0000, 0x8900_0000), 0x8900_0000
+"""The packet marks that stand for a --host-access network's bridge (services/ports/hostaccess.py).
+
+They avoid the bits of barrier.py, because a packet keeps its mark if nftables is flushed while it has one.
+"""
 ACCESS_MASK = ACCESS_BITS | 0x1FFF  # tells these marks from other programs', but ignores kube-proxy's bits
 
 FORWARDED_QUERY = "0:35"

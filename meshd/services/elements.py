@@ -135,7 +135,7 @@ def of_local(rules: Ruleset, network: NetworkId, endpoint: Endpoint) -> Elements
     return found
 
 
-def zones(ids: Iterable[bytes], numbers: range = ZONES) -> dict[bytes, int]:
+def zones(ids: Iterable[bytes], numbers: Sequence[int] = ZONES) -> dict[bytes, int]:
     """Give each host or network one of ``numbers``. It is derived from the id, so it survives a restart."""
     owners: dict[int, bytes] = {}
     for id_ in sorted(ids)[: len(numbers)]:

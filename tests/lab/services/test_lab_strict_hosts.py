@@ -142,7 +142,7 @@ def test_a_strict_reverse_path_filter_passes_published_ports(lab2, site, new_net
 def test_host_access_marks_packets_only_while_a_filter_needs_it(lab2, site, new_network, attach, undo):
     def marks():
         shown = host.run("sh", "-c", "ip rule; ip -6 rule; nft list tables").stdout
-        return shown.count("/0x8f001fff"), "meshd_access" in shown
+        return shown.count("/0x89001fff"), "meshd_access" in shown
 
     host, network = lab2.hosts[1], new_network("--ipv6", "--host-access")
     set_br_netfilter(lab2, False)
@@ -154,7 +154,7 @@ def test_host_access_marks_packets_only_while_a_filter_needs_it(lab2, site, new_
     wait_for("a host without marks", NOTICED_S, lambda: marks() == (0, False))
     filter_reverse_paths(lab2, "prerouting")
     wait_for("the marks", NOTICED_S, lambda: marks() == (2, True))
-    firewall(host, "forward", "meta mark & 0x8f000000 != 0 drop")
+    firewall(host, "forward", "meta mark & 0x89000000 != 0 drop")
     host.stop()
     host.start()
     assert marks() == (2, True)
