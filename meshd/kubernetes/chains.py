@@ -13,7 +13,8 @@ plan/firewall.py may have changed a reply's source.
 ``delivered``: meshd's services send a copy of a backend's reply with the pod's MAC, but without its mark.
 
 ``from_node``: the node's packets enter the bridge through its own port. They come from the node's processes,
-which may always call its pods, or were judged when the node routed them.
+which may always call its pods, or were judged when the node routed them. The chain runs after meshd's own
+policy, which resets the priority. ``unmark`` is for services/ports/hostaccess.py, which needs a plain mark.
 
 ``input``: judges pods' calls to their node. A DNS query that meshd has redirected to its name server is
 judged by the address that the pod asked.
@@ -70,9 +71,14 @@ def _sets() -> dict[str, SetSpec]:
 SETS = _sets()
 
 _BRIDGE = f"""
-	chain m_from_node {{
+	chain m_unmark {{
 		type filter hook prerouting priority -10; policy accept;
-		iifname @m_node meta priority set {_FROM_NODE} meta mark set meta mark & {_UNMARKED}
+		iifname @m_node meta mark set meta mark & {_UNMARKED}
+	}}
+
+	chain m_from_node {{
+		type filter hook forward priority -10; policy accept;
+		iifname @m_node meta priority set {_FROM_NODE}
 	}}
 
 	chain m_bridged {{

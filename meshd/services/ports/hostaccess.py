@@ -126,7 +126,12 @@ class HostAccess:
             for id_, mark in marks.items():
                 bridge = names.bridge(id_)
                 found |= {rules.key("bridges", bridge): b"", rules.key("devices", names.host(id_)): b""}
-                for before in (0, barrier.JUDGED_OUT):
+                for before in (
+                    0,
+                    barrier.JUDGED_OUT,
+                    barrier.POD_REPLY,
+                    barrier.JUDGED_OUT | barrier.POD_REPLY,
+                ):
                     found[rules.key("marks", bridge, before)] = rules.value("marks", before | mark)
             rules.put("networks", found)
             await cluster.reconciler.settled()  # the routes need the bridges
