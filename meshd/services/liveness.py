@@ -92,6 +92,10 @@ class Liveness:
     async def run(self) -> None:
         """Probe until cancelled."""
         while True:
+            if not self._probed and self._table.doubted():
+                # Creating the table runs nft, which must not delay the removal of the backends' slots.
+                await trio.lowlevel.checkpoint()
+                await self._cluster.reconciler.settled()
             self._changed = trio.Event()
             doubted = {id_: each for id_, each in self._table.doubted().items() if self._calls(each.network)}
             self._probed = {id_: self._probed.get(id_) or _Probed(due=self._round) for id_ in doubted}

@@ -224,7 +224,7 @@ def test_a_remote_backend_answers_on_a_second_uplink_without_a_route_to_the_clie
 @pytest.mark.guest
 def test_a_backend_answers_liveness_probes_and_its_frames_are_counted(lab):
     host, (backend, caller) = lab.hosts[1], lab.macs
-    rules = Liveness(None, SimpleNamespace(listeners=[])).ruleset
+    rules = Liveness(None, host.served, SimpleNamespace(listeners=[])).ruleset
     rules.put(None, {rules.key("doubted", backend): b""})
     tables = host.write(rules)
 
